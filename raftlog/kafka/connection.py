@@ -22,9 +22,8 @@ import io
 import logging
 import math
 import struct
-import types
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -48,6 +47,7 @@ from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, 
 from raftlog.net.stream import JOIN_BYTES_MAX
 from raftlog.net.tls import break_tls_reference_cycle, client_certificate, is_encrypted
 from raftlog.security.client_quotas import PAUSE_MAX_S, PRODUCED
+from raftlog.util.step_hooks import run_with_step_hooks
 
 if TYPE_CHECKING:
     from raftlog.kafka.listener import KafkaListener
@@ -445,7 +445,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
 
     async def _run_with_quota(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Run ``work``, and charge the time that it spends on the event loop to the client's quota."""
-        await _run_with_step_hooks(work(), self._session.begin_step, self._end_step)
+        await run_with_step_hooks(work(), self._session.begin_step, self._end_step)
 
     def _end_step(self) -> None:
         self._session.end_step()
@@ -729,29 +729,6 @@ class KafkaConnection(asyncio.BufferedProtocol):
         for call in self._waiting_calls:
             self._finish(call)
         self._waiting_calls.clear()
-
-
-@types.coroutine
-def _run_with_step_hooks(
-    work: Coroutine[Any, Any, None], begin: Callable[[], None], end: Callable[[], None]
-) -> Generator[Any, None, None]:
-    """Run the coroutine ``work``, calling ``begin`` each time it resumes and ``end`` each time it suspends or
-    finishes.
-    """
-    error: BaseException | None = None
-    while True:
-        begin()
-        try:
-            waiting = work.send(None) if error is None else work.throw(error)
-        except StopIteration:
-            return
-        finally:
-            end()
-        error = None
-        try:
-            yield waiting
-        except BaseException as thrown:  # noqa: BLE001 - it is for ``work``
-            error = thrown
 
 
 def _null_error(api: Api, request: Any) -> ProtocolError | None:

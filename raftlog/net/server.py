@@ -8,7 +8,7 @@ decoded and passed to the :class:`Handler` without creating a task. A handler th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from typing import Any, Final, Protocol, cast
 
 import msgspec
@@ -50,6 +50,7 @@ from raftlog.security.client_quotas import FETCHED, LOOP_TIME, PRODUCED, ClientQ
 from raftlog.security.login import OAUTHBEARER, Attempt, Authenticator
 from raftlog.security.users import TRUSTED, Client
 from raftlog.util.ensure import ensure
+from raftlog.util.step_hooks import run_with_step_hooks
 
 _EVICTION_LOG_INTERVAL_S: Final = 10.0
 """The minimum interval between log lines which report that unfinished handshakes were closed because there
@@ -492,6 +493,25 @@ class ServerConnection(FrameStream):
             if api in (ProduceRequest.api, SettleTasksRequest.api):
                 self._use_quota(PRODUCED, len(header) + len(payload))
             self._use_quota(LOOP_TIME, quotas.clock() - began)
+
+    async def run_with_quota(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run work that continues a request, and charge its time on the event loop to the client's quota."""
+        quotas = self._server.quotas
+        if not quotas.is_set:
+            await work
+            return
+
+        began = 0.0
+
+        def begin_step() -> None:
+            nonlocal began
+            began = quotas.clock()
+
+        def end_step() -> None:
+            if not self.closed:
+                self._use_quota(LOOP_TIME, quotas.clock() - began)
+
+        await run_with_step_hooks(work, begin_step, end_step)
 
     def _reject_oversized(self, kind: int, api: int, correlation: int, size: int) -> None:
         """Reject a request whose header is too large to decode quickly."""

@@ -11,6 +11,7 @@ import pytest
 
 from raftlog.net.rpc import READ_COMMITTED, FetchRequest
 from raftlog.record.codec import encode_batch
+from raftlog.security.client_quotas import LOOP_TIME, ClientQuotas
 from raftlog.storage.read_turns import ReadTicket
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, batch
@@ -345,3 +346,18 @@ def test_a_session_sends_the_partitions_that_an_overdue_response_left_out_first(
         world.pass_time(1.0)
         following = FetchRequest(0, 1 << 20, [], READ_COMMITTED, session=1, first=3)
         assert world.rows(world.loop.run_as(RAW, reader.send(following))) == [Row(values[1]), Row(values[2])]
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+def test_the_later_turns_of_a_response_count_against_the_quota_of_time(protocol, monkeypatch):
+    with world_with("memory") as world:
+        values = world.fill(25 * BUDGET)
+        reader = world.reader(protocol)
+        world.broker(0).server.quotas.change({(None, ""): {LOOP_TIME: 50.0}})
+        charged = []
+        monkeypatch.setattr(
+            ClientQuotas, "use", lambda self, client, client_id, limit, *_: charged.append(limit) or 0
+        )
+
+        assert world.rows(reader.fetch(0)) == [Row(values)]
+        assert charged.count(LOOP_TIME) >= 24
