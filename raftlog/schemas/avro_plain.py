@@ -11,7 +11,7 @@ therefore given a plain schema, which has the same encoding:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from decimal import Decimal
 from itertools import count
 from typing import Any, Final, TypeAlias
@@ -35,8 +35,40 @@ TIME_TYPES: Final = {
 """For each logical type of times, what it measures, and its units per second (or per day, for a date)."""
 
 
+class Reference(str):
+    """The name of a record within its own definition, which cannot be expanded."""
+
+    target: Mapping[str, Any]
+
+
+def with_references(schema: Avro, records: dict[str, Any] | None = None) -> Avro:
+    """Return a copy of an expanded schema, in which each name of a record is a :class:`Reference`."""
+    records = {} if records is None else records
+    if isinstance(schema, list):
+        return [with_references(branch, records) for branch in schema]
+    if not isinstance(schema, Mapping):
+        if schema not in records:
+            return schema
+        reference = Reference(schema)
+        reference.target = records[schema]
+        return reference
+
+    copy = dict(schema)
+    if "fields" in copy:
+        records[copy["name"]] = copy
+        copy["fields"] = [
+            field | {"type": with_references(field["type"], records)} for field in copy["fields"]
+        ]
+    elif copy["type"] in ("array", "map") or not isinstance(copy["type"], str):
+        for inner in copy.keys() & {"type", "items", "values"}:
+            copy[inner] = with_references(copy[inner], records)
+    return copy
+
+
 def definition_of(schema: Avro) -> Mapping[str, Any]:
     """Return a type as a JSON object whose "type" is a name, such as "long", "record" or "union"."""
+    if isinstance(schema, Reference):
+        return definition_of(schema.target)
     if isinstance(schema, list):
         return {"type": "union", "branches": schema}
     if not isinstance(schema, Mapping):
@@ -72,40 +104,50 @@ def branch_key(index: int) -> str:
     return f"b{index}"
 
 
-def plain_schema(schema: Avro, numbers: Iterator[int] | None = None) -> Avro:
-    """Return the plain schema for a type.
-
-    Args:
-        numbers: Numbers the named types, because one that was expanded twice would define its name twice.
-    """
-    numbers = numbers or count()
-    definition = definition_of(schema)
-    kind = definition["type"]
-    if kind == "union":
-        return _plain_union(definition["branches"], numbers)
-    if kind == "record":
-        return _plain_record({field["name"]: field["type"] for field in definition["fields"]}, numbers)
-    if kind in ("array", "map"):
-        inner = "items" if kind == "array" else "values"
-        return {"type": kind, inner: plain_schema(definition[inner], numbers)}
-    if kind in ("enum", "fixed"):
-        attribute = "symbols" if kind == "enum" else "size"
-        return {"type": kind, "name": f"n{next(numbers)}", attribute: definition[attribute]}
-    return kind
+def plain_schema(schema: Avro) -> Avro:
+    """Return the plain schema for a type."""
+    return _PlainTypes().of(schema)
 
 
-def _plain_union(branches: list[Avro], numbers: Iterator[int]) -> Avro:
-    if only_branch(branches) is not None:
-        return [plain_schema(branch, numbers) for branch in branches]
-    return [
-        "null" if kind_of(branch) == "null" else _plain_record({branch_key(index): branch}, numbers)
-        for index, branch in enumerate(branches)
-    ]
+class _PlainTypes:
+    """Gives each named type a new name, because one that was expanded twice would define its name twice."""
 
+    def __init__(self) -> None:
+        self._names = (f"n{number}" for number in count())
+        self._new_names: dict[str, str] = {}
 
-def _plain_record(types: Mapping[str, Avro], numbers: Iterator[int]) -> Avro:
-    fields = [{"name": name, "type": plain_schema(kind, numbers)} for name, kind in types.items()]
-    return {"type": "record", "name": f"n{next(numbers)}", "fields": fields}
+    def of(self, schema: Avro) -> Avro:
+        if isinstance(schema, Reference):
+            return self._new_names[schema]
+
+        definition = definition_of(schema)
+        kind = definition["type"]
+        if kind == "union":
+            return self._union(definition["branches"])
+        if kind == "record":
+            name = self._new_names[definition["name"]] = next(self._names)
+            return self._record(name, {field["name"]: field["type"] for field in definition["fields"]})
+        if kind in ("array", "map"):
+            inner = "items" if kind == "array" else "values"
+            return {"type": kind, inner: self.of(definition[inner])}
+        if kind in ("enum", "fixed"):
+            attribute = "symbols" if kind == "enum" else "size"
+            return {"type": kind, "name": next(self._names), attribute: definition[attribute]}
+        return kind
+
+    def _union(self, branches: list[Avro]) -> Avro:
+        if only_branch(branches) is not None:
+            return [self.of(branch) for branch in branches]
+        return [
+            "null"
+            if kind_of(branch) == "null"
+            else self._record(next(self._names), {branch_key(index): branch})
+            for index, branch in enumerate(branches)
+        ]
+
+    def _record(self, name: str, types: Mapping[str, Avro]) -> Avro:
+        fields = [{"name": field, "type": self.of(kind)} for field, kind in types.items()]
+        return {"type": "record", "name": name, "fields": fields}
 
 
 def plain_default(schema: Avro, default: Any) -> Any:

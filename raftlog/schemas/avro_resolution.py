@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NoReturn
 
 from raftlog.schemas.avro_plain import (
     NAMED_KINDS,
     Avro,
     Converter,
+    Reference,
     branch_key,
     bytes_of_decimal,
     decimal_of,
@@ -59,8 +60,14 @@ def resolver(written: Avro, wanted: Avro, where: str = "") -> Converter:
     Args:
         where: The name of the field, for errors.
     """
-    if written == wanted:
+    # Only whole schemas are compared, because equal parts may refer to recursive records that differ.
+    if not where and written == wanted:
         return _unchanged
+    if isinstance(written, Reference):
+        # The type is recursive, so each level of the function is created only when a value reaches it.
+        inner = cache(partial(resolver, written.target, wanted, where))
+        return lambda value: inner()(value)
+
     old = definition_of(written)
     new = definition_of(wanted)
     if old["type"] == "union":

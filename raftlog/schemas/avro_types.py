@@ -15,6 +15,7 @@ from raftlog.schemas.avro_plain import (
     branch_key,
     bytes_of_decimal,
     decimal_of,
+    kind_of,
     only_branch,
     plain_default,
 )
@@ -215,8 +216,7 @@ def _union_column(schema: list[Avro], depth: int) -> Column:
     if (branch := only_branch(schema)) is not None:
         return replace(column_of(branch, depth + 1), nullable="null" in schema)
 
-    # This also raises ConfigError for a recursive branch, for which no codec could be created.
-    nullable = any([column_of(branch, depth + 1).nullable for branch in schema])  # noqa: C419
+    nullable = any(kind_of(branch) == "null" for branch in schema)
     column = Column(pa.string(), nullable=nullable, polars_can_decode=False, has_vectorized_writer=False)
 
     branches = [branch for branch in schema if branch != "null"]
@@ -259,15 +259,19 @@ def _number_as_branch(branches: list[Avro], number: float) -> dict[str, Any]:
 
 
 def _to_text(codec: Codec, plain: Any) -> str:
-    return json.dumps(codec.to_json(plain), ensure_ascii=False)
+    try:
+        return json.dumps(codec.to_json(plain), ensure_ascii=False)
+    except RecursionError:
+        raise ValueError("is nested too deeply") from None
 
 
 def _from_text(codec: Codec, text: str) -> Any:
     try:
-        value = json.loads(text)
-    except (ValueError, RecursionError):
+        return codec.from_json(json.loads(text))
+    except json.JSONDecodeError:
         raise ValueError(f"is a union, so it must contain JSON text, got {text!r:.100}") from None
-    return codec.from_json(value)
+    except RecursionError:
+        raise ValueError("is nested too deeply") from None
 
 
 def _record_column(schema: Mapping[str, Any], depth: int) -> Column:
@@ -329,12 +333,15 @@ def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
 
 
 def named_types_match(written: Avro, wanted: Avro) -> bool:
-    """Return whether two schemas agree on type names, enum symbols and fixed sizes.
+    """Return whether two schemas agree on type names, enum symbols, fixed sizes and unions.
 
     These properties matter for schema resolution, but are not visible in the Arrow types.
     """
     written = _without_null(written)
     wanted = _without_null(wanted)
+    # A string is not the JSON text of a union, although the columns of both have the same type.
+    if isinstance(wanted, list):
+        return False
     written_kind = written["type"] if isinstance(written, Mapping) else written
     wanted_kind = wanted["type"] if isinstance(wanted, Mapping) else wanted
     relevant_kinds = ("record", "error", "enum", "fixed", "array")

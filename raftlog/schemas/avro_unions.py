@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal, InvalidOperation
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
@@ -23,6 +23,7 @@ from raftlog.schemas.avro_plain import (
     NAMED_KINDS,
     Avro,
     Converter,
+    Reference,
     branch_key,
     bytes_of_decimal,
     decimal_of,
@@ -61,6 +62,11 @@ class Codec(NamedTuple):
 
 def codec_of(schema: Avro) -> Codec:
     """Return the codec for a type."""
+    if isinstance(schema, Reference):
+        # The type is recursive, so each level of the codec is created only when a value reaches it.
+        inner = cache(partial(codec_of, schema.target))
+        return Codec(lambda value: inner().to_json(value), lambda value: inner().from_json(value))
+
     definition = definition_of(schema)
     kind = _kind_in_json(definition)
     if kind == "union":

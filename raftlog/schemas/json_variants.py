@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from referencing.exceptions import Unresolvable
 from referencing.jsonschema import DRAFT7
 
 from raftlog.record.arrow import pa
@@ -124,8 +126,10 @@ class Variants:
 
             nested = [part.at(one) for one in schema.get("allOf", ())]
             if "$ref" in schema:
-                resolved = part.resolver.lookup(schema["$ref"])
-                nested.append(part._replace(schema=resolved.contents, resolver=resolved.resolver))
+                # An alternative may refer to a schema outside the registry, whose properties are unknown.
+                with suppress(Unresolvable):
+                    resolved = part.resolver.lookup(schema["$ref"])
+                    nested.append(part._replace(schema=resolved.contents, resolver=resolved.resolver))
             only_choice = only_choice_in(schema)
             nested += [part.at(one, is_certain=one is only_choice) for one in _alternatives_in(schema)]
             parts += [part, *self._parts_of(nested)]

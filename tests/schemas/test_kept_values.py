@@ -23,6 +23,7 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from raftlog.data.typed import values_of
 from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.schemas import registered_json
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.schema_arguments import schema_of
 from tests.schemas.generated.cases import register
@@ -113,6 +114,7 @@ def test_an_invalid_avro_cell_is_rejected_by_name(subject, kind, cell, reason) -
         ([PLACED, "bytes"], ("bytes", b"a"), ["string", "bytes"], '{"-type": "bytes", "value": "a"}'),
         (["null", "int"], 3, ["string", "double", "null"], "3.0"),
         (["null", "int"], None, "long", "x was written as null, not long"),
+        ("string", "7", ["string", "long"], '"7"'),
         ("bytes", "ü".encode(), "string", "ü"),
         (MILLIS, 5, {"type": "long", "logicalType": "timestamp-nanos"}, 5_000_000),
         (PRICE, Decimal("1.50"), PRICE | {"scale": 3}, Decimal("1.500")),
@@ -125,6 +127,16 @@ def test_values_of_an_older_schema_keep_their_meaning(subject, old, value, new, 
     subject.register(record(x=new))
     columns, reasons = decode(subject.of_topic(), sent)
     assert (reasons[0].partition(": ")[2] if reasons else columns[0].as_py()["x"]) == cell
+
+
+def test_a_recursive_record_in_a_union_is_converted_at_every_depth(subject) -> None:
+    old = record(next=["null", "string", "Order"])
+    sent = written(subject.register(old), old, {"next": {"next": {"next": "end"}}})
+    latest = record(next=["null", "string", "Order"], size="int")
+    latest["fields"][1]["default"] = 3
+    subject.register(latest)
+    (row,) = decode(subject.of_topic(), sent).columns.to_pylist()
+    assert json.loads(row["next"]) == {"next": {"next": "end", "size": 3}, "size": 3}
 
 
 def test_nested_defaults_are_filled_in(subject) -> None:
@@ -271,6 +283,20 @@ def test_a_property_that_does_not_fit_its_alternative_leaves_the_other_fields() 
     declared = object_of(id="integer") | {"if": {"required": ["paid"]}, "then": object_of(sum="integer")}
     rows, reasons, _ = copy_json(declared, {"id": 1, "sum": "unknown"})
     assert (rows, reasons) == ([{"id": 1, "sum": None}], {0: "sum is text, not int64"})
+
+
+def test_alternatives_that_cannot_be_expanded_are_json_text(monkeypatch) -> None:
+    monkeypatch.setattr(registered_json, "EXPANDED_TYPES_MAX", 500)
+    references = {name: {"$ref": f"#/definitions/{name}"} for name in "abcdefg"}
+    definitions = {name: {"properties": references} for name in references}
+    choices = [references["a"], {"$ref": "missing.json"}, {"properties": {"z": {"$ref": "missing.json"}}}]
+    registry, prefix = register(
+        json.dumps(object_of(id="integer") | {"anyOf": choices, "definitions": definitions}), "JSON"
+    )
+    (row,) = decode(
+        schema_of(registry, "t"), prefix + b'{"id": 1, "b": {"c": {}}, "z": 2}'
+    ).columns.to_pylist()
+    assert (row["id"], row["b"], row["z"]) == (1, '{"c":{}}', "2")
 
 
 def test_an_absent_property_is_not_written_as_null_if_the_schema_forbids_that() -> None:

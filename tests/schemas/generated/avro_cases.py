@@ -1,7 +1,7 @@
 """Draws Avro schemas from the whole specification, and writes values for them with fastavro.
 
-Recursive types are left out, because raftlog rejects such a schema as a whole. So is a ``fixed`` of size 0,
-which fastavro rejects since 1.16.
+Recursive types outside of unions are left out, because raftlog rejects such a schema as a whole. So is a
+``fixed`` of size 0, which fastavro rejects since 1.16.
 """
 
 from __future__ import annotations
@@ -197,6 +197,21 @@ class Generator:
 
         return Type([branch.schema for branch in branches], "union", draw)
 
+    def tree(self) -> Type:
+        """Return a union with a recursive record, which only JSON text can hold."""
+        leaf = self._decimal(0) if self.random.random() < 0.3 else self._time(0)
+        children = {"type": "array", "items": ["null", "string", "shop.Tree"]}
+        fields = [{"name": "leaf", "type": leaf.schema}, {"name": "children", "type": children}]
+
+        def draw(depth: int = 0) -> Drawn:
+            if depth > 2 or self.random.random() < 0.3:
+                return Drawn(("string", cases.draw_text(self.random)), TEXT)
+            own, *others = leaf.draw(), draw(depth + 1), draw(depth + 1)
+            datum = {"leaf": own.datum, "children": [other.datum for other in others]}
+            return Drawn(("shop.Tree", datum), TEXT, any(part.is_unfit for part in (own, *others)))
+
+        return Type(["string", {"type": "record", "name": "shop.Tree", "fields": fields}], "union", draw)
+
     def _branches(self, depth: int) -> list[Type]:
         branches: dict[str, Type] = {}
         if self.random.random() < 0.15:  # These are events that only their names distinguish.
@@ -270,6 +285,8 @@ def draw_case(seed: int) -> Case:
     random = Random(seed)
     generator = Generator(random)
     fields = {f"field_{number}": generator.type(0) for number in range(random.randint(1, 4))}
+    if seed % 10 == 0:
+        fields["field_tree"] = generator.tree()
     schema = generator.record_of(fields).schema
     registry, prefix = cases.register(json.dumps(schema), "AVRO")
 
