@@ -220,7 +220,9 @@ def bytes_of_decimal(definition: Mapping[str, Any], number: Decimal) -> bytes:
     unscaled, remainder = divmod(numerator * 10**scale, denominator)
     if remainder:
         raise ValueError(f"has more than {scale} decimal places")
-    size = definition["size"] if definition["type"] == "fixed" else (unscaled.bit_length() + 8) // 8
+    # Bytes are as few as two's complement needs, as in Java and in the vectorized encoder.
+    fewest = (~unscaled if unscaled < 0 else unscaled).bit_length() // 8 + 1
+    size = definition["size"] if definition["type"] == "fixed" else fewest
     return int(unscaled).to_bytes(size, "big", signed=True)
 
 

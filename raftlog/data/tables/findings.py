@@ -104,9 +104,8 @@ def warn_of_unstored_columns(table: str, findings: Findings) -> None:
 @lru_cache(maxsize=1024)
 def _warn_of_unstored_column(table: str, column: str) -> None:
     logger.warning(
-        "%s does not store column %r, because its values have no fields, like an empty "
-        "Protobuf message. Rows "
-        "that differ only in this column become equal. To keep the difference, add a column in a "
+        "%s does not store column %r, because its values have no fields, like an empty Protobuf message. "
+        "Rows that differ only in this column become equal. To keep the difference, add a column in a "
         "transformation: with is_valid() of this one, or with the length of a list",
         table,
         column,

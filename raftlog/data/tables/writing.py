@@ -318,9 +318,8 @@ class _Write:
         known = ", ".join(f"{place.topic}[{place.partition}] {at}" for place, at in positions.items())
         return ConfigError(
             f"cannot determine where to resume: group {self._group!r} has written to {self._target}, but the "
-            "table's offsets have expired, because of its property "
-            "delta.setTransactionRetentionDuration. The "
-            f"group has last noted these offsets for the table: {known}",
+            "table's offsets have expired, because of its property delta.setTransactionRetentionDuration. "
+            f"The group has last noted these offsets for the table: {known}",
             hint="if the program died during a write, the table may have one batch more than that. Check its "
             f"newest rows, and then reset the group in each of these partitions, as in {reset}",
         )

@@ -121,7 +121,8 @@ class Generator:
                 unscaled = random.choice(
                     [largest + 1, -largest - 1, largest + 1 if size else 2**128 * largest]
                 )
-            encoded = unscaled.to_bytes(size or (unscaled.bit_length() + 8) // 8, "big", signed=True)
+            fewest = max(unscaled, ~unscaled).bit_length() // 8 + 1
+            encoded = unscaled.to_bytes(size or fewest, "big", signed=True)
             return Drawn(encoded, Decimal(f"{unscaled}e-{scale}"), is_unfit)
 
         logical = {"logicalType": "decimal", "precision": precision, "scale": scale}
