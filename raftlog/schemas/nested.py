@@ -125,7 +125,7 @@ def entries_of(maps: pa.Array) -> tuple[pa.Array, pa.Array]:
 
     The attributes ``keys`` and ``items`` of a sliced array would also have the entries outside the slice.
     """
-    keys, values = pc.list_flatten(_as_lists(maps)).flatten()
+    keys, values = _as_lists(maps).flatten().flatten()
     return keys, values
 
 
@@ -153,7 +153,8 @@ def _as_lists(array: pa.Array) -> pa.Array:
 
 def lengths_of_lists(array: pa.Array) -> Integers:
     """Return the length of each list or map, which is 0 for null."""
-    lengths: Integers = pc.list_value_length(_as_lists(array)).fill_null(0).to_numpy()
+    known = pc.list_value_length(_as_lists(array))
+    lengths: Integers = (known.fill_null(0) if known.null_count else known).to_numpy()
     return lengths
 
 

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from functools import partial
-from itertools import combinations
+from itertools import combinations, count, takewhile
 from typing import Any, Final
 
 import pyarrow.compute as pc
@@ -188,9 +189,14 @@ class _Enum:
         self._numbers = {value.name: value.number for value in descriptor.values}
         # Several names may have the same number. Protobuf's libraries then use the first.
         self._names = {value.number: value.name for value in reversed(descriptor.values)}
+        from_zero = takewhile(self._names.__contains__, count())
+        self._names_from_zero = pa.array([self._names[number] for number in from_zero], pa.string())
 
     def to_names(self, numbers: pa.Array) -> pa.Array:
         """Return the name of each number."""
+        # Most enums count up from 0, so that a number is the position of its name.
+        with suppress(IndexError):
+            return self._names_from_zero.take(numbers)
         encoded = numbers.dictionary_encode()
         names = [self._names.get(number, str(number)) for number in encoded.dictionary.to_pylist()]
         return pa.array(names, pa.string()).take(encoded.indices)

@@ -7,6 +7,7 @@ The valid ranges are those that ``timestamp.proto``, ``duration.proto``, ``date.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pyarrow.compute as pc
@@ -60,13 +61,18 @@ def _messages_like(column: pa.Array, **fields: Any) -> pa.StructArray:
 
 def _check_seconds(messages: pa.StructArray) -> Faults:
     seconds = pc.struct_field(messages, "seconds")
-    is_too_large = pc.or_(pc.greater(seconds, _SECONDS_MAX), pc.less(seconds, -_SECONDS_MAX))
-    yield is_too_large, "has more seconds than a column of microseconds can hold"
+    # The bounds are quicker to compute than a mask, which is rarely needed.
+    if any(abs(bound or 0) > _SECONDS_MAX for bound in pc.min_max(seconds).as_py().values()):
+        is_too_large = pc.or_(pc.greater(seconds, _SECONDS_MAX), pc.less(seconds, -_SECONDS_MAX))
+        yield is_too_large, "has more seconds than a column of microseconds can hold"
 
 
-def _to_timestamps(messages: pa.StructArray) -> pa.Array:
-    seconds, nanos = _numbers_in(messages)
-    return _column_like(messages, seconds * _US_PER_S + nanos // _NS_PER_US, pa.timestamp("us", "UTC"))
+def _to_microseconds(kind: pa.DataType, messages: pa.StructArray) -> pa.Array:
+    seconds, nanos = messages.flatten()
+    # Arrow divides towards zero. That suits a negative duration, both of whose fields are negative.
+    return pc.add(pc.multiply(seconds, _US_PER_S), pc.divide(nanos, pa.scalar(_NS_PER_US, pa.int32()))).view(
+        kind
+    )
 
 
 def _from_timestamps(column: pa.Array) -> pa.StructArray:
@@ -74,13 +80,6 @@ def _from_timestamps(column: pa.Array) -> pa.StructArray:
     seconds = microseconds // _US_PER_S
     nanos = (microseconds - seconds * _US_PER_S).astype(np.int32) * _NS_PER_US
     return _messages_like(column, seconds=seconds, nanos=nanos)
-
-
-def _to_durations(messages: pa.StructArray) -> pa.Array:
-    seconds, nanos = _numbers_in(messages)
-    # Both fields of a negative duration are negative, so the nanoseconds are cut towards zero.
-    microseconds = np.sign(nanos) * (np.abs(nanos) // _NS_PER_US)
-    return _column_like(messages, seconds * _US_PER_S + microseconds, pa.duration("us"))
 
 
 def _from_durations(column: pa.Array) -> pa.StructArray:
@@ -153,8 +152,12 @@ def _from_times(column: pa.Array) -> pa.StructArray:
 
 
 TIME_TYPES: Final = {
-    "google.protobuf.Timestamp": WellKnown(_to_timestamps, _from_timestamps, _check_seconds),
-    "google.protobuf.Duration": WellKnown(_to_durations, _from_durations, _check_seconds),
+    "google.protobuf.Timestamp": WellKnown(
+        partial(_to_microseconds, pa.timestamp("us", "UTC")), _from_timestamps, _check_seconds
+    ),
+    "google.protobuf.Duration": WellKnown(
+        partial(_to_microseconds, pa.duration("us")), _from_durations, _check_seconds
+    ),
     "google.type.Date": WellKnown(_to_dates, _from_dates, _check_date_fields, _check_dates),
     "google.type.TimeOfDay": WellKnown(_to_times, _from_times, _check_time_fields, _check_times),
 }
