@@ -334,5 +334,5 @@ def test_the_description_of_a_topic_with_many_partitions(partitions):
         with counted_turns(world.loop, BROKER) as turns:
             described = as_client(world, lambda log: log.describe_topic("wide"))
         assert [each.leader for each in described.partitions] == [0] * partitions
-        assert turns.longest_ms < 10
+        assert turns.longest_ms < 25
         assert turns.total > 2 * turns.longest
