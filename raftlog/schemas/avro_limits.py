@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from raftlog.errors import ConfigError
 from raftlog.record.layout import read_varint
-from raftlog.schemas.avro_plain import Avro
+from raftlog.schemas.avro_plain import Avro, Reference
 
 EMPTY_MAX: Final = 1_000
 """The limit on list items that take no bytes to encode, such as nulls. Without it, a tiny Avro value could
@@ -53,7 +53,7 @@ class Limits:
     ones.
 
     Args:
-        schema: The writer's schema, with named types expanded. It must not be recursive.
+        schema: The writer's schema, with named types expanded.
     """
 
     def __init__(self, schema: Avro) -> None:
@@ -90,6 +90,8 @@ class _ValueScanner:
         """Move past one value of the given Avro type. Raise ValueError if it is malformed or too expensive to
         decode.
         """
+        if isinstance(schema, Reference):
+            schema = schema.target
         if isinstance(schema, list):
             self._skip_union(schema)
             return

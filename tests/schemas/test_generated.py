@@ -12,7 +12,7 @@ import pytest
 from tests.schemas.generated.checks import FORMATS, check_copy
 
 
-@pytest.mark.parametrize("seeds", [range(1, 16), pytest.param(range(16, 300), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds", [range(1, 16), pytest.param(range(16, 600), marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_copy_is_equal_or_rejected(name, seeds) -> None:
     counts = Counter()
