@@ -666,7 +666,7 @@ class ConsumerCore:
             yield Wait(partial(self.when_arrived, arrivals_before), deadline.left())
 
     def wait_for_assignment(self) -> Actions[None]:
-        """Wait up to ``LOOKUP_TIMEOUT_S`` until the initial assignment is known.
+        """Wait up to ``LOOKUP_TIMEOUT_S`` until the initial assignment is known, or must be reduced again.
 
         This method changes no state, so any thread may call it.
         """
@@ -674,7 +674,8 @@ class ConsumerCore:
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
         while rebalance is not None and not self.assignment.closed and not deadline.over():
             seen = self.arrival_count
-            if not rebalance.is_joining:
+            # Only a poll gives up partitions, so members that waited here could wait for each other.
+            if not rebalance.is_joining or rebalance.member.has_partitions_to_give_up:
                 return
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 

@@ -499,6 +499,11 @@ class Membership:
                 return topic.partitions[index]
         return None
 
+    @property
+    def has_partitions_to_give_up(self) -> bool:
+        """Whether the consumer still owns partitions that the coordinator has revoked."""
+        return not self._owned <= self._target_partitions
+
     def _update_change_flags(self) -> None:
         """Compare the owned partitions with the target, and update ``has_change`` and the acknowledged
         revision.
