@@ -28,6 +28,7 @@ from raftlog.client.consumer.offsets import (
     check_timeout,
 )
 from raftlog.client.consumer.open_records import Transaction
+from raftlog.client.consumer.sent_offsets import Positions
 from raftlog.client.consumer.stopping import when_called
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
@@ -297,16 +298,12 @@ class Consumer(Handle, Generic[ValueT]):
         """Return the positions for a transaction to commit. See
         :meth:`raftlog.Consumer.positions_for_commit`.
         """
-        self._prepare_positions()
-        return self._core.in_group.positions()
-
-    def _positions_for(self, transaction: Transaction) -> dict[TopicPartition, tuple[int, int]]:
-        self._prepare_positions()
-        return self._core.in_group.positions_for(transaction)
-
-    def _prepare_positions(self) -> None:
         self._check_open()
         restore_after_interrupt(self._assignment, is_reentrant=self._use.user is asyncio.current_task())
+        return self._core.in_group.positions()
+
+    def _send_positions(self, positions: Positions, transaction: Transaction) -> None:
+        self._core.in_group.sent_offsets.send(positions, transaction)
 
     @exclusive(needs_assignment=True)
     async def pause(self, *partitions: PartitionNames) -> None:

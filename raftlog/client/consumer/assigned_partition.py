@@ -195,6 +195,8 @@ class AssignedPartition:
         looks up that offset and commits it, but must not overwrite a commit that was sent in the meantime.
         """
         self._open_records: OpenRecords | None = None
+        self._counted_until_index: int = 0
+        """The index in ``decoded`` up to which returned records are in ``_open_records``."""
         self.jump(None, reset)
         if tracks_open_records:
             self._open_records = OpenRecords()
@@ -264,8 +266,7 @@ class AssignedPartition:
         """The decoded records of one batch, or of several joined ones, as a list or as Arrow columns."""
         self.cursor = 0
         """The index in ``decoded`` of the next record to return."""
-        self._counted_until_index: int = 0
-        """The index in ``decoded`` up to which returned records are in ``_open_records``."""
+        self._counted_until_index = 0
         self.first_offset: int | None = None
         """The offset of the first record in ``decoded``, or None if nothing has been decoded since the last
         seek.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, TypeAlias
 
 from raftlog.client.consumer.assigned_partition import AssignedPartition
 from raftlog.client.consumer.assignment import Assignment
@@ -12,6 +12,8 @@ from raftlog.client.consumer.group_membership import Membership, OwnedPositions,
 from raftlog.client.consumer.open_records import Departures, Transaction
 from raftlog.errors import StaleMember, TransactionAborted
 from raftlog.record.types import TopicPartition
+
+Positions: TypeAlias = Mapping[TopicPartition, tuple[int, int]]
 
 
 class SentOffsets:
@@ -28,7 +30,7 @@ class SentOffsets:
         for partition in partitions:
             self._departures.add(partition.view, partition.open_records.transactions())
 
-    def send(self, positions: Mapping[TopicPartition, tuple[int, int]], transaction: Transaction) -> None:
+    def send(self, positions: Positions, transaction: Transaction) -> None:
         """Record that a transaction gets these positions.
 
         Raises:
@@ -36,7 +38,9 @@ class SentOffsets:
         """
         self._departures.check(transaction, self._member.group, self._member.epoch)
         for name, (position, _) in positions.items():
-            self._assignment.partitions[name].open_records.note_sent(position, transaction)
+            partition = self._assignment.partitions.get(name)
+            if partition is not None:
+                partition.open_records.note_sent(position, transaction)
 
     def note_rejected(self) -> None:
         """Record that ``send_offsets`` is telling the program that it has lost partitions."""
@@ -75,18 +79,25 @@ def sending_offsets(consumer: Any, transaction: Transaction) -> Iterator[OwnedPo
         ConfigError: The argument is not a consumer, or the consumer has no group.
         StaleMember: The transaction must not commit with these positions.
     """
-    if not hasattr(consumer, "_positions_for"):
+    if not hasattr(consumer, "_send_positions"):
         # A program's own object can offer ``member`` and ``positions_for_commit``. It then chooses the
         # offsets itself.
         yield positions_of(consumer)
         return
 
-    # The identity comes first, so that it also covers a partition that is lost while the positions are read.
-    owned = OwnedPositions(consumer.member, consumer._positions_for(transaction))
+    rebalance = consumer._core.in_group
+    rebalance.note_sending_offsets()
+    try:
+        owned = positions_of(consumer)
+    except StaleMember:
+        rebalance.sent_offsets.note_rejected()
+        raise
+
+    consumer._send_positions(owned.positions, transaction)
     try:
         yield owned
     except TransactionAborted as error:
         # After a pause of the process, the coordinator is the first to know that the member was removed.
         if isinstance(error.__cause__, StaleMember):
-            consumer._core.in_group.sent_offsets.note_rejected()
+            rebalance.sent_offsets.note_rejected()
         raise

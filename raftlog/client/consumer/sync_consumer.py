@@ -32,6 +32,7 @@ from raftlog.client.consumer.offsets import (
     check_timeout,
 )
 from raftlog.client.consumer.open_records import Transaction
+from raftlog.client.consumer.sent_offsets import Positions
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
@@ -449,8 +450,8 @@ class Consumer(Handle, Generic[ValueT]):
         return self._core.in_group.positions()
 
     @exclusive(while_taking=True)
-    def _positions_for(self, transaction: Transaction) -> dict[TopicPartition, tuple[int, int]]:
-        return self._core.in_group.positions_for(transaction)
+    def _send_positions(self, positions: Positions, transaction: Transaction) -> None:
+        self._core.in_group.sent_offsets.send(positions, transaction)
 
     @exclusive(needs_assignment=True)
     def pause(self, *partitions: PartitionNames) -> None:

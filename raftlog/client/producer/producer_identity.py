@@ -37,10 +37,12 @@ class IdentitySource(Protocol):
 
     transactional: bool
     """True if batches belong to transactions, in which case a failed batch fails its whole transaction."""
-    previous_commit: CommittedBefore | None
-    """The previous transaction's commit, if its markers may not have been written yet. Batches carry it to
-    the partitions.
-    """
+
+    @property
+    def previous_commit(self) -> CommittedBefore | None:
+        """The previous transaction's commit, if its markers may not have been written yet. Batches carry it
+        to the partitions.
+        """
 
     def begin_window(self, view: PartitionView) -> tuple[Identity, int] | None:
         """Return the identity and sequence number to use for a partition, or None if :meth:`obtain` must be

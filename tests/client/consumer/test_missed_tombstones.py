@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.requests import fetch
+from raftlog.broker.requests import fetch_response
 from tests.client.tombstone_kit import TOPIC, TombstoneWorld, warnings_in
 
 PLACE = TOPIC, 0
@@ -149,7 +149,7 @@ def test_a_table_reloads_below_feature_level_10_and_after_the_upgrade(world, mon
 
 @pytest.mark.slow
 def test_a_consumer_works_with_a_broker_that_says_nothing_about_tombstones(world, caplog, monkeypatch):
-    monkeypatch.setattr(fetch, "removed_tombstones", lambda *_: None)
+    monkeypatch.setattr(fetch_response, "removed_tombstones", lambda *_: None)
     consume(world)
     world.delete()
     world.expire_tombstones()

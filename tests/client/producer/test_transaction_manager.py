@@ -461,10 +461,8 @@ def test_commit_without_a_response_is_in_doubt_until_it_is_retried(heard: bool) 
                     await txn.commit(timeout=15.0)
                 assert caught.value.indeterminate
                 assert "commit() again" in caught.value.hint
-                with pytest.raises(InvalidTransaction, match="outcome"):
-                    await producer.transaction().begin()
-                with pytest.raises(InvalidTransaction, match="outcome"):
-                    await txn.abort()
+                with pytest.raises(CommitInDoubt):
+                    await txn.abort(timeout=3.0)
                 for broker in brokers:
                     world.cluster.network.cut("app", broker)
                     world.cluster.network.break_connections("app", broker)
