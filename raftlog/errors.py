@@ -422,7 +422,8 @@ class StaleController(RaftlogError):
 
 
 class StorageFull(RaftlogError, OSError):
-    """The broker's disk is full. Writes are rejected until there is room, but reads continue.
+    """The broker's disk is full. Writes are rejected until there is room. Reads continue, but consumer groups
+    can neither start nor commit.
 
     Remedy: Enlarge the disk, add nodes, delete topics, or lower their retention with
     ``raftlog topics alter``. These commands work even when the disk is full.
