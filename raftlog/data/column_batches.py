@@ -6,6 +6,7 @@ needs no running Ray. A function therefore sees the same columns in both places.
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -41,6 +42,7 @@ from raftlog.schemas.fields import Field
 from raftlog.schemas.framing import without_ids
 from raftlog.schemas.inferring import schema_for
 from raftlog.schemas.json_schema import JsonSchema
+from raftlog.schemas.partial_rows import Loss
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import Objects
 from raftlog.schemas.strays import LiveInference, Place
@@ -80,6 +82,10 @@ class DecodedBatch:
     naming: Naming
     fields: Mapping[str, Field]
     """Describes the field in each column, if the values are JSON."""
+    losses: Mapping[int, Loss] = dataclasses.field(default_factory=dict)
+    """Maps the number of each row that lacks a part of its record to the reason."""
+    spoiled: dict[int, Loss] = dataclasses.field(default_factory=dict)
+    """The losses of the rows whose results would lack that part too. Encoding the results fills it."""
 
     def argument(self) -> Any:
         """Return the rows in the format that the function takes. The function may change them."""
@@ -303,16 +309,28 @@ class ColumnBatches:
         # floats.
         if has_sink and {TOMBSTONE, "value"}.isdisjoint(typed.marked):
             tombstones = [at for at, record in enumerate(records) if record.value is None]
-        rows, misfits = typed.convert_matching(table, [*tombstones, *strays])
+        rows, reasons = typed.convert_matching(table, [*tombstones, *strays])
         self.has_matched |= len(rows) > 0
+        misfits = {at: reason for at, reason in reasons.items() if not isinstance(reason, Loss)}
         # This maps the position of each record without a row to the reason, which is None for a tombstone.
         left_out = {**dict.fromkeys(tombstones), **misfits, **strays}
-        passed = [record for at, record in enumerate(records) if at not in left_out]
+        positions = [at for at in range(len(records)) if at not in left_out]
+        passed = [records[at] for at in positions]
+
+        losses = _losses_by_row(reasons, positions) if reasons else {}
+        if losses:
+            _warn_of_losses(losses, passed)
 
         fields = typed.schema.fields if isinstance(typed.schema, JsonSchema) else ()
         described = dict(zip(typed.naming.fields, fields, strict=False))
         return DecodedBatch(
-            rows, passed, left_out=left_out, batch_format=self._format, naming=typed.naming, fields=described
+            rows,
+            passed,
+            left_out=left_out,
+            batch_format=self._format,
+            naming=typed.naming,
+            fields=described,
+            losses=losses,
         )
 
     def _warn_of_displaced_fields(self, naming: Naming) -> None:
@@ -366,6 +384,13 @@ class ColumnBatches:
                 values[owner].append(
                     None if is_tombstone else msgspec.json.encode(dict(zip(keys, cells, strict=True)))
                 )
+
+        is_copy = {*batch.naming.fields.values()} <= {*keys}
+        batch.spoiled = {
+            row: loss
+            for row, loss in batch.losses.items()
+            if any(values[row]) and loss.spoils(keys, is_copy=is_copy)
+        }
         return values
 
     def _find_owners(
@@ -460,6 +485,25 @@ class ColumnBatches:
                 f"other values in the column {name!r}, which describes the input record and is not "
                 "written: give the result another name"
             )
+
+
+def _losses_by_row(reasons: Mapping[int, str], positions: Sequence[int]) -> dict[int, Loss]:
+    """Return the losses among ``reasons`` by row. ``positions`` has the position of each row's record."""
+    by_row = enumerate(map(reasons.get, positions))
+    return {row: reason for row, reason in by_row if isinstance(reason, Loss)}
+
+
+def _warn_of_losses(losses: Mapping[int, Loss], records: Sequence[Record]) -> None:
+    row, loss = next(iter(losses.items()))
+    logger.warning(
+        "%s[%d] offset %d: %s. In this batch, %d of %d rows lack a part of their record, and column %s has "
+        "the reason. Such a record fails if the function returns the incomplete column",
+        *_place_of(records[row]),
+        loss,
+        len(losses),
+        len(records),
+        ERROR,
+    )
 
 
 def _keep_original_json(

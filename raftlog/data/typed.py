@@ -17,6 +17,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
+from raftlog.data.raw_values import raw_values
 from raftlog.data.read_note import Columns
 from raftlog.data.restoring import (
     PRECISION_LOSS_MESSAGE,
@@ -36,6 +37,7 @@ from raftlog.schemas.inferring import (
 )
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
+from raftlog.schemas.partial_rows import Loss
 from raftlog.schemas.shapes import Objects, Seen
 from raftlog.schemas.siblings import alias_of
 from raftlog.schemas.table_rules import TableRules
@@ -275,12 +277,13 @@ class TypedValues:
         return _without(rows, invalid_rows) if self.on_error == "dead-letters" else rows
 
     def convert_matching(self, table: pa.Table, skipped: Sequence[int]) -> tuple[pa.Table, dict[int, str]]:
-        """Convert the records that match the schema and are not skipped. Also return the error of each row
-        that does not match.
+        """Convert the records that match the schema and are not skipped. Also return the error of each record
+        that does not match, and the loss of each row that lacks a part of its record.
         """
         columns, keys, invalid_rows = self.decode(table)
         rows = self._output_table(table, columns, keys, invalid_rows)
-        return _without(rows, [*invalid_rows, *skipped]), invalid_rows
+        misfits = [row for row, reason in invalid_rows.items() if not isinstance(reason, Loss)]
+        return _without(rows, [*misfits, *skipped]), invalid_rows
 
     def _output_table(
         self, table: pa.Table, columns: pa.StructArray, keys: pa.Array | None, invalid_rows: dict[int, str]
@@ -347,7 +350,7 @@ def _error_columns(values: pa.ChunkedArray, invalid_rows: dict[int, str]) -> lis
         return [pa.nulls(len(values), pa.string()), pa.nulls(len(values), pa.binary())]
     reasons: list[str | None] = [None] * len(values)
     for row, reason in invalid_rows.items():
-        reasons[row] = reason
+        reasons[row] = reason.as_cell() if isinstance(reason, Loss) else reason
     errors = pa.array(reasons, pa.string())
     return [errors, pc.if_else(errors.is_valid(), values, pa.scalar(None, pa.binary()))]
 
@@ -395,7 +398,7 @@ def values_of(
         is_tombstone &= part.is_null().to_numpy(zero_copy_only=False)
 
     # A value that did not match its schema when it was read is written back as its original bytes.
-    raw = _raw_values(table)
+    raw = raw_values(table, schema, columns)
     is_encoded = ~is_tombstone
     if raw is not None:
         is_encoded &= raw.is_null().to_numpy(zero_copy_only=False)
@@ -458,26 +461,6 @@ def keys_of(table: pa.Table, name: str, keys: Keys | Literal["json"]) -> pa.Larg
     if RAW_KEY not in table.column_names:
         return encoded
     return pc.coalesce(encoded, _combine_chunks(table.column(RAW_KEY).cast(pa.large_binary())))
-
-
-def _raw_values(table: pa.Table) -> pa.LargeBinaryArray | None:
-    """Return the original bytes of the values that did not match their schema when they were read. The caller
-    writes those bytes unchanged.
-
-    Return None if there are no such rows.
-    """
-    if ERROR not in table.column_names or table.column(ERROR).null_count == table.num_rows:
-        return None
-    if VALUE not in table.column_names:
-        raise InvalidRecord(
-            f"cannot write records that were invalid when they were read: some rows have an {ERROR!r}, "
-            f"but there is no {VALUE!r} column with their original bytes to write: drop these rows, or "
-            "keep both columns"
-        )
-    raw = table.column(VALUE).cast(pa.large_binary())
-    return _combine_chunks(
-        pc.if_else(table.column(ERROR).is_valid(), raw, pa.scalar(None, pa.large_binary()))
-    )
 
 
 def plain_column(table: pa.Table, name: str) -> pa.Array:

@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 from raftlog.errors import InvalidRecord
 from raftlog.record.arrow import Booleans, Integers, np, pa
 from raftlog.schemas.fields import is_list
+from raftlog.schemas.partial_rows import Loss, add_loss
 from raftlog.schemas.value_schema import Decoded, spread
 
 Path: TypeAlias = tuple[str, ...]
@@ -76,14 +77,16 @@ def convert_parts(array: pa.Array, conversions: Mapping[Path, Conversion]) -> pa
     return conversions[()](array) if () in conversions else array
 
 
-def without_faults(columns: pa.StructArray, faults: Iterable[Fault]) -> Decoded:
+def without_faults(read: Decoded, faults: Iterable[Fault]) -> Decoded:
     """Report the faulty rows of a read, and make only their faulty columns null.
 
     The other columns keep their values, so that a program that does not use the faulty one is not affected.
     """
-    reasons: dict[int, str] = {}
+    columns, reasons = read
     for fault in faults:
-        reasons = dict.fromkeys(np.flatnonzero(fault.is_faulty).tolist(), str(fault)) | reasons
+        for row in np.flatnonzero(fault.is_faulty).tolist():
+            # A fault of the record itself, such as a missing required field, affects none of the others.
+            add_loss(reasons, row, Loss.of(str(fault), fault.path[:1]))
         if not fault.path:
             continue
         parts = columns.flatten()

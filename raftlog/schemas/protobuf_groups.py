@@ -15,6 +15,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from raftlog.record.arrow import pa
 from raftlog.schemas.nested import Path, name_of
+from raftlog.schemas.partial_rows import Loss
 
 _VARINT, _FIXED_64, _LENGTH, _START_GROUP, _END_GROUP, _FIXED_32 = range(6)
 _WIDTHS: Final = {_FIXED_64: 8, _FIXED_32: 4}
@@ -62,15 +63,14 @@ class GroupRewriter:
         """Whether the message type has a group or an extension at any depth."""
         return bool(self._groups or self._extensions or self._inner)
 
-    def to_messages(self, body: bytes, reasons: list[str]) -> bytes:
-        """Rewrite the groups of a valid message as messages. Add a reason for each extension that it has."""
+    def to_messages(self, body: bytes, losses: list[Loss]) -> bytes:
+        """Rewrite the groups of a valid message as messages. Add a loss for each extension that it has."""
         pieces = []
         for entry in _entries(body):
             if entry.number in self._extensions:
                 name = self._extensions[entry.number]
-                reasons.append(
-                    f"{name_of(self._path)} has the extension {name}, for which there is no column"
-                )
+                reason = f"{name_of(self._path)} has the extension {name}, for which there is no column"
+                losses.append(Loss.of(reason, self._path[:1]))
 
             expected = _START_GROUP if entry.number in self._groups else _LENGTH
             if entry.number not in self._groups and entry.number not in self._inner:
@@ -78,7 +78,7 @@ class GroupRewriter:
                 pieces.append(b"" if entry.wire_type == _START_GROUP else entry.whole)
             elif entry.wire_type == expected:
                 inner = self._inner.get(entry.number)
-                content = entry.content if inner is None else inner.to_messages(entry.content, reasons)
+                content = entry.content if inner is None else inner.to_messages(entry.content, losses)
                 pieces.append(_as_message(entry.number, content))
         return b"".join(pieces)
 

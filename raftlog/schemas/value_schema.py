@@ -17,7 +17,7 @@ class Decoded(NamedTuple):
     reasons: dict[int, str]
     """The reason why each invalid row does not match the schema, by row number. Those rows are null in
     ``columns``, unless the value is valid for its format and only a column cannot hold a part of it. Then the
-    row keeps its other fields.
+    row keeps its other fields, and the reason is a :class:`~raftlog.schemas.partial_rows.Loss`.
     """
 
 

@@ -1,4 +1,4 @@
-"""Example schemas and values in Avro and Protobuf."""
+"""Example schemas and values in Avro, Protobuf and JSON."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ from typing import Any
 import fastavro
 import pyarrow as pa
 from confluent_kafka.schema_registry import Schema
-from google.protobuf import timestamp_pb2
+from google.protobuf import text_format, timestamp_pb2
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 from google.protobuf.descriptor_pool import DescriptorPool
 from google.protobuf.message_factory import GetMessageClass
+from google.type import date_pb2
 
 from raftlog.schemas import Registry
 from raftlog.schemas.avro_schema import AvroSchema
@@ -150,3 +151,27 @@ def order(number: int) -> Any:
     found = Order(id=number, lines=[{"name": "a", "price": 0.5}], way=1, labels={"x": 1}, note="", data=b"\0")
     found.at.FromDatetime(datetime(2026, 1, 1, 10))
     return found
+
+
+PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 6, "scale": 2}
+
+
+def message_class(text: str) -> Any:
+    pool = DescriptorPool()
+    pool.AddSerializedFile(date_pb2.DESCRIPTOR.serialized_pb)
+    file = text_format.Parse(
+        f'name: "a.proto" dependency: "google/type/date.proto" {text}', FileDescriptorProto()
+    )
+    return GetMessageClass(pool.AddSerializedFile(file.SerializeToString()).message_types_by_name["Person"])
+
+
+Person = message_class("""syntax: "proto2" message_type { name: "Person" oneof_decl { name: "contact" }
+    field { name: "id" number: 1 type: TYPE_INT64 label: LABEL_REQUIRED }
+    field { name: "born" number: 2 type: TYPE_MESSAGE type_name: ".google.type.Date" }
+    field { name: "mail" number: 3 type: TYPE_STRING oneof_index: 0 }
+    field { name: "phone" number: 4 type: TYPE_STRING oneof_index: 0 }
+    field { name: "children" number: 5 type: TYPE_MESSAGE type_name: ".Person" label: LABEL_REPEATED } }""")
+
+
+def object_of(**types: Any) -> dict[str, Any]:
+    return {"type": "object", "properties": {name: {"type": kind} for name, kind in types.items()}}

@@ -14,11 +14,6 @@ from uuid import uuid4
 import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import Rule, RuleKind, RuleMode, RuleSet, Schema, SchemaReference
-from google.protobuf import text_format
-from google.protobuf.descriptor_pb2 import FileDescriptorProto
-from google.protobuf.descriptor_pool import DescriptorPool
-from google.protobuf.message_factory import GetMessageClass
-from google.type import date_pb2
 from pydantic import BaseModel, ConfigDict, Field
 
 from raftlog.data.typed import values_of
@@ -27,7 +22,18 @@ from raftlog.schemas import registered_json
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.schema_arguments import schema_of
 from tests.schemas.generated.cases import register
-from tests.schemas.schema_kit import ADDRESS, Fixture, Order, decode, record, written
+from tests.schemas.schema_kit import (
+    ADDRESS,
+    PRICE,
+    Fixture,
+    Order,
+    Person,
+    decode,
+    message_class,
+    object_of,
+    record,
+    written,
+)
 
 
 @pytest.fixture
@@ -43,7 +49,6 @@ def write(schema: Any, **columns: Any) -> list[bytes]:
 
 PLACED, CANCELLED = (record(id="long") | {"name": name} for name in ("Placed", "Cancelled"))
 MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
-PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 6, "scale": 2}
 COUNTS = {"type": "map", "values": "long"}
 
 
@@ -195,23 +200,6 @@ def test_a_subject_with_encryption_is_read_but_not_written(subject, kind, disabl
 # -- Protobuf ------------------------------------------------------------------------------------------------
 
 
-def message_class(text: str) -> Any:
-    pool = DescriptorPool()
-    pool.AddSerializedFile(date_pb2.DESCRIPTOR.serialized_pb)
-    file = text_format.Parse(
-        f'name: "a.proto" dependency: "google/type/date.proto" {text}', FileDescriptorProto()
-    )
-    return GetMessageClass(pool.AddSerializedFile(file.SerializeToString()).message_types_by_name["Person"])
-
-
-Person = message_class("""syntax: "proto2" message_type { name: "Person" oneof_decl { name: "contact" }
-    field { name: "id" number: 1 type: TYPE_INT64 label: LABEL_REQUIRED }
-    field { name: "born" number: 2 type: TYPE_MESSAGE type_name: ".google.type.Date" }
-    field { name: "mail" number: 3 type: TYPE_STRING oneof_index: 0 }
-    field { name: "phone" number: 4 type: TYPE_STRING oneof_index: 0 }
-    field { name: "children" number: 5 type: TYPE_MESSAGE type_name: ".Person" label: LABEL_REPEATED } }""")
-
-
 def test_an_enum_takes_names_and_numbers() -> None:
     schema = schema_of(Order, "t")
     values = write(schema, way=[1, 9]) + write(schema, way=["VAN", "-3"])
@@ -254,10 +242,6 @@ def test_a_file_with_an_edition_is_rejected() -> None:
 
 
 # -- JSON ----------------------------------------------------------------------------------------------------
-
-
-def object_of(**types: Any) -> dict[str, Any]:
-    return {"type": "object", "properties": {name: {"type": kind} for name, kind in types.items()}}
 
 
 def copy_json(declared: Any, *values: Any) -> tuple[list[Any], dict[int, str], Any]:

@@ -122,6 +122,8 @@ class ColumnCall(BatchCall):
             outputs = self._outputs_of(returned, passed, record_count=len(records))
 
         results = self._converter.results_of(outputs, passed)
+        for row, loss in self._batch.spoiled.items():
+            results[row] = self._misfit(loss)
         # Put the records for which the function was not called back in their places.
         for at, reason in sorted(left_out.items()):
             results.insert(at, self._result_without_call(records[at], reason))
@@ -163,6 +165,9 @@ class ColumnCall(BatchCall):
     def _result_without_call(self, record: Record, reason: str | None) -> CallResult:
         if reason is None:
             return self._converter.results_of([Output(None, record.key)], [record])[0]
+        return self._misfit(reason)
+
+    def _misfit(self, reason: str) -> CallResult:
         misfit = DeserializationError(f"the value does not match the schema: {reason}", hint="")
         # Until some record has matched, the schema itself may be wrong, for example by a typo.
         blame(misfit, "deserializer", is_proven=self._work.columns.has_matched)
