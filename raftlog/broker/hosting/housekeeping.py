@@ -96,13 +96,16 @@ async def review_voters(metadata: MetadataReplica, liveness: BrokerLiveness) -> 
 
 
 async def follow_volumes(replicas: ReplicaTable, failures: BackgroundFailures) -> None:
-    """Periodically let each replica fetch the volume files that it lacks, one replica at a time, until
-    cancelled.
+    """Periodically let each replica fetch the volume files and absent segments that it lacks, one replica at
+    a time, until cancelled.
     """
     while True:
         await asyncio.sleep(_INTERVAL_S)
         await _work_once(
             replicas, lambda replica: replica.compaction.fetch_listed_volumes(), _FETCH, failures
+        )
+        await _work_once(
+            replicas, lambda replica: replica.compaction.absent_segments.fetch_if_due(), _FETCH, failures
         )
 
 

@@ -169,12 +169,11 @@ async def find_damaged_ranges(
     Args:
         checkpoint: The checkpoint of a log that could not be recovered, or None if the log is running.
     """
-    if checkpoint is None:
-        end = _SegmentEnd.of(segment)
-    else:
+    end = _SegmentEnd.of(segment) if checkpoint is None else await _find_end(disk, segment, checkpoint)
+    if checkpoint is not None or _may_be_longer(segment):
         # The segment's real size is unknown, so pretend that the segment is huge. The scan then continues
-        # past a damaged entry, instead of mistaking it for the end of the segment.
-        end = replace(await _find_end(disk, segment, checkpoint), position=_BEYOND_ANY_SEGMENT)
+        # past a damaged entry, and a peer's copy is not cut off at a size that recovery has guessed.
+        end = replace(end, position=_BEYOND_ANY_SEGMENT)
 
     scanned = (await _scan_for_lost_ranges(disk, segment, end)).segment
     assert scanned.index is not None
@@ -188,7 +187,22 @@ async def find_damaged_ranges(
 
 async def scan_running_segment(disk: Disk, segment: Segment) -> SegmentScan:
     """Scan the flushed entries in a segment of a running log."""
-    return await _scan_for_lost_ranges(disk, segment, _SegmentEnd.of(segment))
+    end = _SegmentEnd.of(segment)
+    if _may_be_longer(segment):
+        with contextlib.suppress(FileNotFoundError):
+            # Some of the lost entries may have returned, so that the file has outgrown its guessed size.
+            end = replace(end, position=max(end.position, await disk.file_size(segment.path)))
+    return await _scan_for_lost_ranges(disk, segment, end)
+
+
+def is_placeholder(segment: Segment) -> bool:
+    """Return whether a segment stands for a file that was absent, or had no entries, when it was skipped."""
+    return _may_be_longer(segment) and segment.end_position == SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES
+
+
+def _may_be_longer(segment: Segment) -> bool:
+    """Return whether a sealed segment ends with a missing range, so that its size may be a guess."""
+    return segment.sealed and any(part.last_index == segment.last_index for part in segment.missing)
 
 
 async def apply_scan(disk: Disk, segment: Segment, scanned: Segment) -> None:
@@ -196,7 +210,8 @@ async def apply_scan(disk: Disk, segment: Segment, scanned: Segment) -> None:
     so that all valid entries are readable.
     """
     assert scanned.index is not None
-    if segment.sealed and scanned.last_index == segment.last_index and not scanned.missing:
+    is_better_known = not scanned.missing or scanned.end_position > segment.end_position
+    if segment.sealed and scanned.last_index == segment.last_index and is_better_known:
         # If recovery skipped entries, it had to guess the segment's size, terms and timestamps.
         scanned.full_at_position = min(scanned.full_at_position, scanned.end_position)
         segment.restore(scanned.summary(), scanned.index)
@@ -335,13 +350,13 @@ async def _scan_for_lost_ranges(disk: Disk, segment: Segment, end: _SegmentEnd) 
                 break
             if await _skip_lost_range(disk, file, segment=scanned, end=end, known_crcs=known_crcs):
                 unproven.append(scanned.missing[-1].span(segment.spec))
-        absent = [scanned.missing[0].span(segment.spec)] if await _is_placeholder(file, scanned) else []
+        absent = [scanned.missing[0].span(segment.spec)] if await _begins_with_zeros(file, scanned) else []
 
     scanned.append_position = scanned.end_position
     return SegmentScan(scanned, file.is_unreadable, unproven, absent)
 
 
-async def _is_placeholder(file: DiskFile, scanned: Segment) -> bool:
+async def _begins_with_zeros(file: DiskFile, scanned: Segment) -> bool:
     """Return whether the segment begins with a missing range that has no bytes other than zeros."""
     if not scanned.missing or scanned.missing[0].position != SEGMENT_HEADER_BYTES:
         return False

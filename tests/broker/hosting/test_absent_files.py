@@ -38,7 +38,7 @@ def with_table(brokers: int, kind: str, **settings: object) -> tuple[Site, dict[
     site = Site(1, brokers, url="sim://a", has_archive=False)
     site.cluster.loop.lift_limits()
     lag = {"min_compaction_lag_ms": 60_000} if kind == "segment" else {}
-    site.create("table", **TABLE, **lag, **settings)
+    site.create("table", **TABLE | lag | settings)
     site.write("table", RECORDS, 2000)
     if kind == "volume":
         site.cluster.loop.run_until(
@@ -188,3 +188,43 @@ def test_a_bad_sector_in_an_offset_gap_does_not_stop_compaction() -> None:
     site.ask(lambda log: log.accept_loss())
     site.cluster.loop.run_until(lambda: replicas(site)[0].log.start_offset > 0, 200.0)
     assert site.read("table") == ([*range(260)], [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("consents", [False, True], ids=["waits", "accepts the loss at once"])
+@pytest.mark.parametrize("kind", ["volume", "segment", "uncompacted segment"])
+@pytest.mark.parametrize("broker_id", range(3))
+def test_a_file_that_is_put_back_on_one_replica_reaches_the_others(broker_id, kind, consents) -> None:
+    settings = {"cleanup_policy": "delete"} if kind == "uncompacted segment" else {}
+    site, paths = with_table(3, kind.split()[-1], **settings)
+    contents = start_without(site, paths)
+    site.read("table")
+
+    site.cluster.stop_broker(broker_id)
+    site.cluster.disks[broker_id].put(paths[broker_id], contents[broker_id])
+    site.cluster.start_broker(broker_id)
+    if consents:
+        site.ask(lambda log: log.accept_loss("table"))
+    site.cluster.loop.run_for(100.0)
+    assert site.read("table") == ([*RECORDS], [])
+    assert not any("no replica" in text or "under-replicated" in text for text in health(site))
+
+    # The other two replicas have the records now.
+    site.cluster.stop_broker(broker_id)
+    site.write("table", [100])
+    assert site.read("table") == ([*RECORDS, 100], [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("broker_id", range(3))
+def test_a_segment_that_is_put_back_in_part_keeps_that_part(broker_id) -> None:
+    site, paths = with_table(3, "segment", cleanup_policy="delete")
+    content = start_without(site, paths)[broker_id]
+    before, _ = site.read("table")
+
+    site.cluster.stop_broker(broker_id)
+    site.cluster.disks[broker_id].put(paths[broker_id], content[: len(content) // 2])
+    site.cluster.start_broker(broker_id)
+    site.cluster.loop.run_for(100.0)
+    after, _ = site.read("table")
+    assert set(before) < set(after) < set(RECORDS)
