@@ -269,6 +269,24 @@ def test_a_property_that_does_not_fit_its_alternative_leaves_the_other_fields() 
     assert (rows, reasons) == ([{"id": 1, "sum": None}], {0: "sum is text, not int64"})
 
 
+@pytest.mark.parametrize(
+    ("column", "value"),
+    [
+        ({"type": "integer"}, "01067"),
+        ({"type": "integer"}, ""),
+        ({"type": "number"}, True),
+        ({"type": "boolean"}, "yes"),
+        ({"type": "string", "format": "date-time"}, "2024-01-01"),
+        ({"type": "array", "items": object_of(zip="integer")}, [{"zip": 1}, {"zip": "01"}]),
+    ],
+)
+def test_the_column_of_an_alternative_converts_no_value(column, value) -> None:
+    declared = object_of(id="integer") | {"if": {"required": ["us"]}, "then": {"properties": {"zip": column}}}
+    rows, reasons, _ = copy_json(declared, {"id": 1, "zip": value}, {"id": 2})
+    assert rows == [{"id": 1, "zip": None}, {"id": 2, "zip": None}]
+    assert [(row, reason[:3]) for row, reason in reasons.items()] == [(0, "zip")]
+
+
 def test_alternatives_that_cannot_be_expanded_are_json_text(monkeypatch) -> None:
     monkeypatch.setattr(registered_json, "EXPANDED_TYPES_MAX", 500)
     references = {name: {"$ref": f"#/definitions/{name}"} for name in "abcdefg"}
