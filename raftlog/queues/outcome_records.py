@@ -49,6 +49,10 @@ RESULT_BYTES_MAX: Final = 64 << 20
 written.
 """
 
+_AFTER_ABORT_DELAY_S: Final = 0.05
+_AFTER_ABORT_ATTEMPTS_MAX: Final = 10
+"""How often a dead letter is repeated, with doubling delays, until the marker of an abort has arrived."""
+
 
 class OutcomeWriter:
     """Commits the results and dead letters of one worker's tasks, together with the ends of those tasks.
@@ -205,7 +209,7 @@ class OutcomeWriter:
 
     # -- transactions ----------------------------------------------------------------------------------------
 
-    def _write(self, task: Task, outputs: Sequence[Output], fix_rejected: Any) -> None:
+    def _write(self, task: Task, outputs: Sequence[Output], fix_rejected: Any, attempt: int = 0) -> None:
         """Finish a task and write its output records (a result or a dead letter) in one transaction."""
         # While the output records were being prepared, the task may have been taken away from this worker.
         # Write nothing in that case: if the topic was recreated meanwhile, the offset now refers to a
@@ -221,7 +225,10 @@ class OutcomeWriter:
             )
 
         tasks = {task.partition: Runs.of((task.offset,))}
-        ended = partial(self._on_transaction_ended, task)
+        repeat = None
+        if task._transaction is not None and attempt < _AFTER_ABORT_ATTEMPTS_MAX:
+            repeat = partial(self._spawn, self._write_later, task, outputs, fix_rejected, attempt)
+        ended = partial(self._on_transaction_ended, task, repeat)
         self._finisher.add(
             TaskCompletion(
                 tasks=tasks,
@@ -232,8 +239,23 @@ class OutcomeWriter:
             )
         )
 
-    def _on_transaction_ended(self, task: Task, error: RaftlogError | None) -> None:
+    async def _write_later(
+        self, task: Task, outputs: Sequence[Output], fix_rejected: Any, attempt: int
+    ) -> None:
+        await asyncio.sleep(_AFTER_ABORT_DELAY_S * 2**attempt)
+        self._write(task, outputs, fix_rejected, attempt + 1)
+
+    def _on_transaction_ended(
+        self, task: Task, repeat: Callable[[], None] | None, error: RaftlogError | None
+    ) -> None:
         self.forget_result(task)
+        # The leader rejects the write while the user's transaction still reserves the task. The abort gives
+        # the task back to this worker, so it would stay running for ever if the worker gave up now.
+        finishing = task._transaction
+        if isinstance(error, TaskLost) and repeat and finishing is not None and not finishing.has_committed:
+            finishing.when_aborted(repeat)
+            return
+
         tasks = Runs.of((task.offset,))
         if error is None:
             self._worker.leases.forget(task.partition, tasks)

@@ -11,7 +11,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from raftlog.broker.queues.custom_task_ids import RESERVATION_MS, IdReservations
-from raftlog.errors import ConfigError, RequestTimeout, UnknownTask, UnknownTopic
+from raftlog.broker.queues.settler import Settler
+from raftlog.errors import ConfigError, RequestTimeout, TaskLost, UnknownTask, UnknownTopic
 from raftlog.state.partition import PartitionState
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
@@ -321,6 +322,35 @@ def test_a_transaction_reports_a_deleted_result_topic_and_the_retry_recreates_it
         return await queue.result(task_id)
 
     assert world.use(use) == b"made"
+
+
+def test_a_task_whose_last_attempt_fails_after_finish_becomes_a_dead_letter(world, monkeypatch):
+    stage = Settler.stage
+    rejections = []
+
+    def stage_before_the_marker(self, worker, producer, previous_commit, tasks, respond):
+        """Respond as a leader does while the marker of the user's abort is still on its way."""
+        if 0 < len(rejections) < 4:
+            rejections.append(producer)
+            raise TaskLost("being finished by another transaction", offsets=list(tasks.packed()))
+        rejections.append(producer)
+        stage(self, worker, producer, previous_commit, tasks, respond)
+
+    async def use(log):
+        producer = log.producer(transactional_id="chain")
+
+        async def fail(task):
+            async with producer.transaction() as txn:
+                await txn.finish(task)
+                raise KeyError("after finish")
+
+        await log.queue(TOPIC, retries=0).work(fail, until="end")
+
+    monkeypatch.setattr(Settler, "stage", stage_before_the_marker)
+    world.put(b"x")
+    world.use(use)
+    (letter,) = world.read(f"{TOPIC}.dead")
+    assert b"after finish" in dict(letter.headers)["dead.error"]
 
 
 # -- schedules -----------------------------------------------------------------------------------------------
