@@ -291,6 +291,19 @@ class TransactionLifecycle:
             self._background = self._cluster.spawn(self._end_cancelled(status))
             self._background.add_done_callback(self._forget_background)
 
+    def cancel_if_left_open(self, status: TransactionStatus) -> None:
+        """Abort the transaction of a block whose end was interrupted before its commit or abort had started.
+
+        Its readers, including the program's own consumer, would otherwise wait for the transaction's timeout.
+        """
+
+        def check() -> None:
+            if self._manager.state in (State.OPEN, State.FAILED) and self._manager.ending is None:
+                self.cancel(status)
+
+        # A commit that was already handed to the loop takes its first step before the check.
+        asyncio.get_running_loop().call_soon(check)
+
     async def leave(self) -> None:
         """Prepare to close the producer. See :meth:`TransactionManager.leave`."""
         await self._manager.leave()

@@ -21,7 +21,7 @@ from raftlog.errors import (
     RequestTimeout,
     TransactionAborted,
 )
-from raftlog.net.rpc_transactions import EndTransactionRequest
+from raftlog.net.rpc_transactions import EndTransactionRequest, InitTransactionsRequest
 from raftlog.testing import LocalCluster
 from simulator.environment.sim_cluster import broker_name
 from tests.client.cancellations import TimeoutAt
@@ -361,3 +361,46 @@ def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction, capl
             assert [record.value for record in consumer.records(until="end")] == believed
     assert len(believed) > 1, "some interrupted commits should have succeeded"
     gc.collect()  # The coroutines that never started must warn in this test, which ignores that.
+
+
+def test_concurrent_first_transactions_do_not_fence_their_producer(
+    world: TransactionWorld, monkeypatch
+) -> None:
+    call_leader = ClusterClient.call_leader
+    takeovers = []
+
+    def note_takeovers(self, view, request, **options):
+        if isinstance(request, InitTransactionsRequest):
+            takeovers.append(request.transactional_id)
+        return call_leader(self, view, request, **options)
+
+    async def work():
+        async with world.log() as log:
+            for number in range(10):
+                async with log.producer(transactional_id=f"{TXN}-{number}") as producer:
+                    blocks = [in_block(producer.transaction(), b"x") for _ in range(3)]
+                    outcomes = await asyncio.gather(*blocks, return_exceptions=True)
+                    assert {type(outcome) for outcome in outcomes} <= {type(None), InvalidTransaction}
+                    await in_block(producer.transaction(), b"later")
+
+    monkeypatch.setattr(ClusterClient, "call_leader", note_takeovers)
+    world.run(work())
+    assert len(takeovers) == 10
+
+
+def test_a_block_whose_commit_never_starts_is_aborted(monkeypatch) -> None:
+    def interrupted(txn):
+        raise KeyboardInterrupt
+
+    with LocalCluster() as cluster:
+        cluster.log.create_topic(TOPIC, 1)
+        producer = cluster.log.producer(transactional_id=TXN, transaction_timeout_ms=600_000)
+        txn = producer.transaction()
+        monkeypatch.setattr(type(txn), "commit", interrupted)
+        with pytest.raises(KeyboardInterrupt), txn:
+            txn.send(TOPIC, b"aborted").result()
+
+        with cluster.log.producer() as plain:
+            plain.send(TOPIC, b"behind it")
+        with cluster.log.consumer(TOPIC) as consumer:
+            assert next(iter(consumer)).value == b"behind it"
