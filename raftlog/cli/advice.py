@@ -37,6 +37,8 @@ _SHELL_HINTS: Final[dict[type[RaftlogError], str]] = {
     errors.DataNotNew: "choose another directory with --data-dir, or move the existing data away",
     errors.DeployInProgress: "wait until that has ended; --replace abandons a deploy that is in progress",
     errors.InvalidTransaction: f"abort it with {_unnamed_command('raftlog transactions abort')}",
+    errors.StaleMember: "the group has moved on without this member, so run the command again",
+    errors.TransactionAborted: "repeat the work in a new transaction",
     errors.TransactionTimedOut: "repeat the work in a new transaction",
     errors.CommitInDoubt: f"{_unnamed_command('raftlog transactions list')} shows whether it was committed",
     errors.UnknownTransactionalId: f"{_unnamed_command('raftlog transactions list --all')} shows the "

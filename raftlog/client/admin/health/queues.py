@@ -12,7 +12,6 @@ from raftlog.client.admin.health.phrases import counted, format_names
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.queues import WORKERS, QueueDescription
-from raftlog.config import QueueConfig
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
 from raftlog.record.worker_status import FINISHED, LOST
 from raftlog.util.commands import shell_command
@@ -24,8 +23,6 @@ IDLE_S_MAX: Final = 600
 """The health check reports a task queue that has waiting tasks but has had no worker for this many
 seconds.
 """
-
-_DEFAULT_RETRIES: Final = QueueConfig.model_fields["retries"].default
 
 
 def blocked_queues(survey: Survey) -> Iterator[Problem]:
@@ -99,8 +96,11 @@ def failing_workers(survey: Survey) -> Iterator[Problem]:
 
 
 def _advice_on_bad_tasks(queue: QueueDescription) -> str:
-    retries = (queue.settings or {}).get("retries", _DEFAULT_RETRIES)
-    if retries != _DEFAULT_RETRIES:
+    from raftlog.config import QueueConfig  # Building the models would slow the start of every command.
+
+    default = QueueConfig.model_fields["retries"].default
+    retries = (queue.settings or {}).get("retries", default)
+    if retries != default:
         return f"a bad task becomes a dead letter after {counted(retries + 1, 'attempt')}"
     # The stored settings do not say whether a worker has passed this value, or has left it out.
     return (
