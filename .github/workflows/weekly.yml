@@ -20,6 +20,7 @@ jobs:
           - soak year-*
           - kafka-apps-*
           - jepsen-*
+          - programs-* schemas
           - seeds-*  # The last of these pieces reads the results of all others, so they share a job.
           - planted-0[1-4]
           - planted-0[5-8]
