@@ -333,7 +333,8 @@ def test_damage_to_any_object_loses_and_reports_only_its_own_records(seed: int) 
 
 
 async def commit_all(log: aio.Log) -> None:
-    async with log.consumer("plain", group="billing") as consumer:
+    # A damaged archive may bring a member back, whose session has to end before the next one stops waiting.
+    async with log.consumer("plain", group="billing", session_timeout_ms=10_000) as consumer:
         with suppress(CorruptBatch):
             await consumer.poll(5.0)
         await consumer.seek_to_end()

@@ -12,7 +12,7 @@ from waiting import until
 
 import raftlog
 from raftlog import TopicPartition
-from raftlog.broker.requests import fetch
+from raftlog.broker.requests import fetch_response
 from raftlog.data import sink, source
 from raftlog.net.rpc import FetchedPartition, RemovedTombstones
 from tests.client.tombstone_kit import warnings_in
@@ -29,7 +29,9 @@ CONFIG = {
 @pytest.fixture
 def announce(monkeypatch: pytest.MonkeyPatch):
     """Provide a function that sets what the broker says about removed tombstones. Real compaction is slow."""
-    return lambda *offsets: monkeypatch.setattr(fetch, "FetchedPartition", partial(with_tombstones, offsets))
+    return lambda *offsets: monkeypatch.setattr(
+        fetch_response, "FetchedPartition", partial(with_tombstones, offsets)
+    )
 
 
 def with_tombstones(offsets: tuple[int, int], *fields) -> FetchedPartition:

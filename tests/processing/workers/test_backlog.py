@@ -161,14 +161,14 @@ def test_transactions_shrink_after_trouble_with_a_commit(
 ) -> None:
     commit = TransactionManager.commit
 
-    async def disturb_the_third(self: TransactionManager, timeout: float | None) -> None:
+    async def disturb_the_third(self: TransactionManager, *arguments: Any) -> None:
         if len(sizes) == 2:
             monkeypatch.setattr(TransactionManager, "commit", commit)
             if trouble == "fails":
                 self.failed(TransactionAborted("planned"))
             else:
                 await asyncio.sleep(2.0)
-        await commit(self, timeout)
+        await commit(self, *arguments)
 
     monkeypatch.setattr(TransactionManager, "commit", disturb_the_third)
     world.process(number, state=state)

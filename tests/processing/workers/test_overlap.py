@@ -117,12 +117,12 @@ def test_closing_a_producer_waits_for_a_commit_but_not_for_the_task_that_made_it
 def test_a_failed_commit_also_discards_the_batch_after_it(monkeypatch: pytest.MonkeyPatch) -> None:
     commit, commits = TransactionManager.commit, Counter[str]()
 
-    async def fail_every_third(self: TransactionManager, timeout: float | None) -> None:
+    async def fail_every_third(self: TransactionManager, *arguments: object) -> None:
         commits["all"] += 1
         if commits["all"] % 3 == 0:
             await asyncio.sleep(0.1)
             self.failed(TransactionAborted("planned"))
-        await commit(self, timeout)
+        await commit(self, *arguments)
 
     monkeypatch.setattr(TransactionManager, "commit", fail_every_third)
     watched = Watched()
