@@ -40,6 +40,13 @@ def test_a_blocking_program_keeps_its_promise(seed):
     assert play(case, is_blocking=True).faults == [], case
 
 
+@pytest.mark.slow
+def test_a_plain_commit_does_not_skip_the_records_of_a_rejected_transaction():
+    case = draw(5006)
+    assert (case.shape.skips, case.shape.recovery) == ("with_commit", "only_poll")
+    assert play(case).faults == [], case
+
+
 LOOP = {"kind": "transactions", "recovery": "seek", "is_interrupted": False, "reads": 3}
 PLANTED = {
     "offsets of revoked partitions are left out": (

@@ -113,6 +113,9 @@ class Departures:
         self.has_raised = False
         """True if ``send_offsets`` has raised StaleMember, and the program has yet to discard its work."""
 
+    def __bool__(self) -> bool:
+        return bool(self._transactions)
+
     def add(self, view: PartitionView, transactions: Collection[Transaction | None]) -> None:
         """Record that a partition is leaving, whose open records are in these transactions."""
         if not transactions:

@@ -42,6 +42,18 @@ class SentOffsets:
             if partition is not None:
                 partition.open_records.note_sent(position, transaction)
 
+    def check_plain_commit(self) -> None:
+        """Raise StaleMember if a commit of the positions would skip the records of a rejected transaction."""
+        if not self._departures.has_raised:
+            return
+        self._departures.drop_closed()
+        if self._departures and self._has_open_records():
+            raise StaleMember(
+                f"cannot commit the positions in group {self._member.group!r}: send_offsets has failed, and "
+                "the commit would skip the records of that transaction",
+                member_epoch=self._member.epoch,
+            )
+
     def note_rejected(self) -> None:
         """Record that ``send_offsets`` is telling the program that it has lost partitions."""
         lost = self._member.lost

@@ -404,7 +404,8 @@ class Consumer(Handle, Generic[ValueT]):
 
         Raises:
             StaleMember: Partitions moved to another member, which resumes at the previously committed
-                offsets. Discard the records that you hold, call :meth:`seek_to_committed`, and keep polling.
+                offsets, or ``send_offsets`` has raised this error. Discard the records that you hold, call
+                :meth:`seek_to_committed`, and keep polling.
             ConfigError: The consumer has no group, or the offsets are invalid.
             RequestTimeout, ConnectionLost: The offsets may have been committed. Commit again.
         """
