@@ -401,7 +401,11 @@ class SimLoop(asyncio.BaseEventLoop):
         self._task_sequence += 1
         task_name = f"task-{self._task_sequence}" if name is None else str(name)
         task = SimTask(self._task_sequence, coro, loop=self, name=task_name, context=context)
-        self._owner(context)._tasks.add(task)
+        owner = self._owner(context)
+        owner._tasks.add(task)
+        if not owner.alive:  # A node that has killed itself can still create a task, which never starts.
+            _set(task, "_log_destroy_pending", False)
+            self._graveyard.append(task)
         return task
 
     def _owner(self, context: Context | None) -> SimNode:
