@@ -19,6 +19,8 @@ from raftlog.security.acl_syntax import parse_user
 from raftlog.util.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
+    from jwt import PyJWK
+
     from raftlog.security.settings import SecurityConfig
 
 logger = logging.getLogger("raftlog.security")
@@ -45,7 +47,8 @@ class Key(NamedTuple):
     """A public key that verifies tokens."""
 
     key_id: str | None
-    public: Any
+    jwk: dict[str, Any]
+    """The key as it stands in the JSON Web Key Set."""
     algorithms: list[str]
     """The signature algorithms that are allowed with this key."""
 
@@ -168,6 +171,19 @@ def find_keys(keys: Sequence[Key], key_id: str | None) -> list[Key]:
     return [key for key in keys if key.key_id == key_id] or [key for key in keys if key.key_id is None]
 
 
+def _bind_to_algorithm(key: Key, token: str) -> PyJWK:
+    """Return PyJWT's form of the key, which verifies with one algorithm only.
+
+    An RSA key that names no algorithm allows several, so the token's header chooses among the allowed ones.
+    """
+    import jwt
+
+    algorithm = jwt.get_unverified_header(token).get("alg")
+    if algorithm not in key.algorithms:
+        raise jwt.InvalidAlgorithmError("its signature algorithm is not allowed with this key")
+    return jwt.PyJWK(key.jwk, algorithm)
+
+
 def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tuple[str, int]:
     """Verify a token against the keys, and return its user name and its expiry time in ms since the epoch.
 
@@ -190,7 +206,7 @@ def read_claims(token: str, keys: Sequence[Key], settings: SecurityConfig) -> tu
     try:
         claims = jwt.decode(
             token,
-            key.public,
+            _bind_to_algorithm(key, token),
             algorithms=key.algorithms,
             audience=settings.oauth_audience,
             issuer=settings.oauth_issuer,
@@ -256,9 +272,11 @@ def _read_key(data: dict[str, Any]) -> Iterator[Key]:
         algorithms = [algorithm for algorithm in algorithms if algorithm == data["alg"]]
     if algorithms:
         try:
-            yield Key(data.get("kid"), PyJWK(data).key, algorithms)
+            PyJWK(data)
         except PyJWKError as error:
             logger.warning("oauth_keys: key %r cannot be used: %s", data.get("kid"), error)
+        else:
+            yield Key(data.get("kid"), data, algorithms)
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

@@ -16,7 +16,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-import jwt
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -27,6 +26,7 @@ from raftlog.api import connect
 from raftlog.errors import AuthenticationFailed, ConfigError, PermissionDenied, UntrustedCertificate
 from raftlog.security.authority import Authority
 from raftlog.testing import LocalCluster
+from tests.security.tokens import sign_token
 
 PASSWORD = "a sécret"
 
@@ -131,7 +131,7 @@ def test_user_logs_in_with_a_token(cluster: LocalCluster, tmp_path: Path) -> Non
 
     def make(expires_s: float = 600) -> str:
         claims = {"sub": "ann", "aud": "raftlog", "exp": time.time() + expires_s}
-        return jwt.encode(claims, key, algorithm="ES256")
+        return sign_token(claims, key)
 
     with raftlog.connect(servers=cluster.servers, token=make, ca_file=ca_file) as log:
         assert log.describe_security().me.principal == "User:ann"

@@ -7,7 +7,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
@@ -15,6 +14,7 @@ from jwt.algorithms import ECAlgorithm
 from raftlog.security.authority import Authority
 from raftlog.testing import LocalCluster
 from tests.kafka.other_languages import Client
+from tests.security.tokens import sign_token
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ def list_topics(cluster: LocalCluster, folder: Path, mechanism: str, password: s
     now = int(time.time())
     claims = {"sub": "ann", "aud": "raftlog", "iat": now - 3600, "exp": now + expires_s, "scope": "x"}
     token = folder / "token"
-    token.write_text(jwt.encode(claims, KEY, algorithm="ES256"))
+    token.write_text(sign_token(claims, KEY))
     settings = {
         "security.protocol": "SASL_SSL",
         "ssl.truststore.type": "PEM",

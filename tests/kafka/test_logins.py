@@ -15,7 +15,6 @@ from contextlib import suppress
 from typing import NamedTuple
 
 import aiokafka
-import jwt
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.errors import KafkaConnectionError
@@ -37,6 +36,7 @@ from raftlog.security.oauth import encode_token
 from raftlog.security.scram import ScramClient
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_kit import Client
+from tests.security.tokens import sign_token
 
 SCRAM = ["SCRAM-SHA-256", "SCRAM-SHA-512"]
 AUDIENCE = "raftlog"
@@ -46,7 +46,7 @@ KEY = ec.generate_private_key(ec.SECP256R1())
 def make_token(seconds: float) -> str:
     """Return a token for the user ann that expires in ``seconds``."""
     claims = {"sub": "ann", "aud": AUDIENCE, "exp": time.time() + seconds}
-    return jwt.encode(claims, KEY, algorithm="ES256")
+    return sign_token(claims, KEY)
 
 
 class Login(NamedTuple):

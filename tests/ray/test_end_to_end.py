@@ -10,7 +10,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import jwt
 import pytest
 import ray
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -23,6 +22,7 @@ from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.producer_id_pool import process_pool
 from raftlog.client.producer.delivery import BatchDelivery, Completion
 from raftlog.errors import AuthenticationFailed, NotRunning, PermissionDenied, TopicExists
+from tests.security.tokens import sign_token
 
 
 def test_running_cluster_keeps_its_original_settings(
@@ -319,7 +319,7 @@ def test_tasks_and_actors_with_a_token_have_its_users_permissions(
 
     def token_of(user: str) -> str:
         claims = {"sub": user, "aud": "raftlog", "exp": time.time() + 24 * 3600}
-        return jwt.encode(claims, key, algorithm="ES256")
+        return sign_token(claims, key)
 
     @ray.remote(num_cpus=0)
     def attempt(token: str, transport: str) -> dict[str, str]:

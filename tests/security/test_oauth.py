@@ -13,7 +13,6 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
-import jwt
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from hypothesis import given
@@ -23,6 +22,7 @@ from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.net.network import compute_inline
 from raftlog.security.oauth import (
+    ALGORITHMS,
     KEYS_RELOAD_MS,
     UNKNOWN_KEY_RELOAD_MS,
     TokenVerifier,
@@ -31,6 +31,7 @@ from raftlog.security.oauth import (
     read_keys,
 )
 from raftlog.security.settings import SecurityConfig
+from tests.security.tokens import sign_token
 
 AUDIENCE = "raftlog"
 KEYS: dict[str, Any] = {
@@ -51,11 +52,11 @@ def key_set(*names: str) -> bytes:
 def sign(key: str = "one", *, kid: str | None = "", **claims: Any) -> str:
     whole = {"sub": "ann", "aud": AUDIENCE, "iss": "us", "exp": time.time() + 600} | claims
     headers = {} if kid is None else {"kid": kid or key}
-    return jwt.encode(
+    return sign_token(
         {name: value for name, value in whole.items() if value is not None},
         KEYS[key],
-        algorithm="RS256" if key == "one" else "ES256",
-        headers=headers,
+        "RS256" if key == "one" else "ES256",
+        **headers,
     )
 
 
@@ -118,9 +119,7 @@ def test_only_valid_tokens_are_accepted(tmp_path: Any) -> None:
     assert checker.check(sign(exp=time.time() - 20))[0] == "ann", (
         "a token that expired within the allowed clock skew should be accepted"
     )
-    shared = jwt.encode(
-        {"sub": "ann", "aud": AUDIENCE, "exp": time.time() + 9}, "x" * 32, headers={"kid": "one"}
-    )
+    shared = sign_token({"sub": "ann", "aud": AUDIENCE, "exp": time.time() + 9}, "x" * 32, "HS256", kid="one")
     for message, token in {
         "expired": sign(exp=time.time() - 60),
         "exp": sign(exp=None),
@@ -137,6 +136,15 @@ def test_only_valid_tokens_are_accepted(tmp_path: Any) -> None:
     }.items():
         with pytest.raises(AuthenticationFailed, match=message):
             checker.check(token)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS["RSA"])
+def test_an_rsa_key_without_an_algorithm_verifies_each_allowed_one(
+    provider: Provider, algorithm: str
+) -> None:
+    claims = {"sub": "ann", "aud": AUDIENCE, "exp": time.time() + 600}
+    token = sign_token(claims, KEYS["one"], algorithm, kid="one")
+    assert Checker(oauth_keys=provider.address).check(token)[0] == "ann"
 
 
 def test_without_a_configured_audience_only_tokens_without_one_are_accepted(provider: Provider) -> None:

@@ -91,6 +91,8 @@ def _run_pytest(folder: Path, arguments: Sequence[str]) -> list[str]:
         "-q",
         "--tb=short",
         "--continue-on-collection-errors",
+        # The tests sign tokens in a way that PyJWT has deprecated since, and would fail before they log in.
+        "-Wignore:Passing a key that is not a jwt.Key",
         *arguments,
     ]
     environment = {**os.environ, "PYTHONPATH": str(folder)}
