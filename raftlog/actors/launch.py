@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 import ray
@@ -180,7 +180,7 @@ def cluster_spec(options: StartOptions, attach: Callable[[], None] | None = None
     from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
 
     kafka_port = {} if options.kafka_port is None else {"kafka_port": options.kafka_port}
-    given_config = BrokerConfig.given_in(options.config) | kafka_port
+    given_config: dict[str, Any] = BrokerConfig.given_in(options.config) | kafka_port
     settings = BrokerConfig(**given_config).model_dump(exclude_unset=True)
     if settings.get("kafka_port") is not None:
         check_installed()

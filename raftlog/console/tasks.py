@@ -94,7 +94,9 @@ async def _with_timeout(lookup: Awaitable[T]) -> T:
 
 def _page(items: Sequence[TaskDetails | DeadLetter]) -> web.Response:
     """Return a page of ``items``, which has one item more than a page if the list continues."""
-    rows = [_fields(item, LIST_PREVIEW_BYTES) | {"headers": []} for item in items[:DEFAULT_PAGE_SIZE]]
+    rows: list[dict[str, Any]] = [
+        _fields(item, LIST_PREVIEW_BYTES) | {"headers": []} for item in items[:DEFAULT_PAGE_SIZE]
+    ]
     return json_response({"rows": rows, "has_more": len(items) > DEFAULT_PAGE_SIZE})
 
 

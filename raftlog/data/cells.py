@@ -248,7 +248,7 @@ def _times_in_coarsest_unit(cells: list[datetime]) -> pa.Array | None:
     return times
 
 
-def _kind_of(cell: Any) -> Hashable:
+def _kind_of(cell: Any) -> tuple[object, ...]:
     """Return a key that is equal only for cells that one Arrow array holds without changing any of them."""
     if isinstance(cell, np.ndarray | np.generic):
         return type(cell), cell.dtype, cell.ndim

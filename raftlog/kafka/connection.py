@@ -340,7 +340,7 @@ class KafkaConnection(asyncio.BufferedProtocol):
                 f"{_HEADER.size} to {limit} bytes"
             )
 
-        size = _LENGTH.size + length
+        size: int = _LENGTH.size + length
         if size > _REQUEST_BYTES_MAX and self._session.must_log_in:
             raise ProtocolError(
                 f"a request of {size} bytes is too large: the limit is {_REQUEST_BYTES_MAX} bytes until the "

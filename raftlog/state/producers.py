@@ -110,9 +110,8 @@ class ProducerState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def first_offset(self) -> int:
         """The base offset of the oldest batch that is remembered for detecting this producer's duplicates."""
-        base_offset: int
-        _, _, base_offset, _ = _BATCH.unpack_from(self.window)
-        return base_offset
+        oldest = RecentBatch(*_BATCH.unpack_from(self.window))
+        return oldest.base_offset
 
     @property
     def expected_sequence(self) -> int:

@@ -67,7 +67,8 @@ class GrowingPipeline(Processors):
     async def _work(self, node: str) -> None:
         log = self.log(node)
         source = regroup(SOURCE, key="key", partitions=self._partitions)
-        settings = self.settings(node) | {"event_time": EventTime(f"{LATENESS_MS}ms"), "until": self._until}
+        settings = self.settings(node)
+        settings |= {"event_time": EventTime(f"{LATENESS_MS}ms"), "until": self._until}
         while True:
             try:
                 await log.process(source, SINK, GROUP, _WINDOW, **settings).wait()

@@ -203,7 +203,7 @@ def _describe_processor(row: ProcessorRow) -> ProcessorDescription:
     ]
     time = None if row.time is None else describe_event_time(row.time)
     setup = {"function": row.setup.function, "sources": row.setup.sources, "sink": row.setup.sink}
-    fields = _fields_of(row.summary) | setup
+    fields: dict[str, Any] = _fields_of(row.summary) | setup
     return ProcessorDescription(workers=workers, event_time=time, **fields)
 
 
