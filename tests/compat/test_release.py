@@ -115,6 +115,7 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
     assert (tmp_path / "steps").read_text().split() == [
         "release-needs",
         "release-check",
+        "release-summary",
         "bench-check",
         "bench",
         "installs",

@@ -38,9 +38,6 @@ def test_streams_counts_words_exactly_once(cluster: LocalCluster, programs: Prog
     log, state = cluster.log, tmp_path / "state"
     for topic in ("lines", "counts"):
         log.create_topic(topic, partitions=2)
-    with log.producer() as producer:
-        for line in LINES:
-            producer.send("lines", line.encode())
     program = "WordCount", cluster.kafka_servers, "lines", "counts", state
     expected = {word: list(range(1, 1 + sum(word in line.split() for line in LINES))) for word in WORDS}
     total = sum(map(len, expected.values()))
@@ -55,10 +52,19 @@ def test_streams_counts_words_exactly_once(cluster: LocalCluster, programs: Prog
     def counted() -> int:
         return sum(map(len, counts().values()))
 
+    def send(lines: list[str]) -> None:
+        with log.producer() as producer:
+            for line in lines:
+                producer.send("lines", line.encode())
+
+    # The second half comes after the kill. A fast program could otherwise count everything before it.
+    half = len(LINES) // 2
+    send(LINES[:half])
     with programs.start(*program):
         until("some words are counted", lambda: counted() > total // 10)
-    assert counted() < total, "the program had already finished when it was killed"
     shutil.rmtree(state)
+
+    send(LINES[half:])
     with programs.start(*program):
         until("all words are counted", lambda: counted() >= total)
     assert counts() == expected
