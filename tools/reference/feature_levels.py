@@ -10,7 +10,7 @@ from typing import Final
 
 from raftlog.record import feature_levels
 
-_RELEASES: Final = {7: "1.0", 8: "1.1", 9: "1.2", 10: "1.3, 1.4", 11: "1.5", 12: "1.6, 1.7, 1.8"}
+_RELEASES: Final = {7: "1.0", 8: "1.1", 9: "1.2", 10: "1.3, 1.4", 11: "1.5", 12: "1.6, 1.7, 1.8, 1.9"}
 """The releases whose highest level each level is."""
 _HEADER: Final = "| release | level | enables |\n| --- | --- | --- |\n"
 

@@ -14,6 +14,7 @@ RELEASES: Final = {
     "1.5.0": "93b51c65",
     "1.6.0": "08733bf7",
     "1.7.0": "e6a8370d",
+    "1.8.0": "c23a1a5e",
 }
 """Maps each released version to its commit or tag, oldest first."""
 LAST_RELEASE: Final = list(RELEASES.values())[-1]

@@ -2,7 +2,7 @@
 
 # The image for all Ray pods, built from deploy/kuberay/Dockerfile. Build it from the same release of raftlog as this
 # chart, and use a new tag for each build: a new image under the old tag replaces no pod.
-image: raftlog:1.8.0
+image: raftlog:1.9.0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
