@@ -20,6 +20,8 @@ from raftlog.errors import Closed, RequestTimeout, UseAfterFork
 
 DRAIN_TIMEOUT_S = 10.0
 """How long a thread waits for the event loop to drain the inbox."""
+SIGNAL_CHECK_S = 1.0
+"""How often a waiting main thread wakes up, so that Python can run the handlers of signals."""
 
 
 class Inbox:
@@ -138,5 +140,16 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
 
 def acquire_within(latch: threading.Lock, timeout: float | None) -> bool:
     """Block until another thread releases the latch. Return False if ``timeout`` seconds pass first."""
-    wait_s = -1 if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX)  # -1 means no limit
-    return latch.acquire(timeout=wait_s)
+    left_s = threading.TIMEOUT_MAX if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX)
+
+    # Python runs signal handlers on the main thread, but a signal does not wake that thread if the kernel
+    # gives it to another one, or if it arrives just before the wait begins. Without these wakeups, a worker
+    # would then ignore its SIGTERM for ever.
+    while left_s > SIGNAL_CHECK_S:
+        if latch.acquire(timeout=SIGNAL_CHECK_S):
+            return True
+        left_s -= SIGNAL_CHECK_S
+        if threading.get_ident() != threading.main_thread().ident:
+            break
+
+    return latch.acquire(timeout=left_s)
