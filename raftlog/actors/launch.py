@@ -23,7 +23,6 @@ from ray.exceptions import (
 )
 
 from raftlog.actors import awaited_clusters, uv_hook
-from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.discovery import broker_actor as broker_actor
 from raftlog.actors.discovery import call_actor as call_actor
 from raftlog.actors.discovery import find as find
@@ -141,6 +140,8 @@ def _warn_of_ignored_directory(spec: ClusterSpec, running: ClusterSpec, default_
 
     ``differing_settings`` reports only a directory that differs from the default, which that variable sets.
     """
+    from raftlog.actors.data_dirs import resolve_data_dir  # imports the storage, which clients do not need
+
     is_from_variable = Environment.read().data_dir is not None and spec.data_dir == default_dir
     if is_from_variable and resolve_data_dir(spec.data_dir) != resolve_data_dir(running.data_dir):
         logger.warning(
