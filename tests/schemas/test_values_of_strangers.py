@@ -12,13 +12,14 @@ import fastavro
 import pyarrow as pa
 import pytest
 from confluent_kafka.schema_registry import Schema
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import ConfigError
 from raftlog.record.layout import varint
 from raftlog.schemas.avro_limits import EMPTY_MAX
 from raftlog.schemas.inferring import infer_schema
+from raftlog.schemas.partial_rows import Loss
 from raftlog.schemas.registry_client import MISS_S, MISSES_MAX
 from raftlog.schemas.schema_arguments import schema_of
 from raftlog.schemas.shapes import FIELDS_MAX
@@ -178,12 +179,15 @@ def kind_of(name):
 @pytest.mark.parametrize("name", ["json", "protobuf", "avro", "avro one by one"])
 @settings(max_examples=inputs(40))
 @given(before=damages, after=damages, twice=st.booleans())
+@example(before=[], after=[(66, 0, b"\x80")], twice=False)  # In Avro, this is an invalid time of day.
 def test_damaged_values_affect_only_their_own_rows(name, before, after, twice) -> None:
     schema, (one, two) = kind_of(name)
     first = damaged(one, before) + (one if twice else b"")
     columns, reasons = decode(schema, first, one, damaged(two, after), two)
     assert columns.take([1, 3]).equals(decode(schema, one, two).columns)
-    assert set(reasons) == {row for row, is_null in enumerate(columns.is_null().to_pylist()) if is_null}
+    # A row with a Loss keeps its other fields.
+    invalid = {row for row, reason in reasons.items() if not isinstance(reason, Loss)}
+    assert invalid == {row for row, is_null in enumerate(columns.is_null().to_pylist()) if is_null}
     assert set(reasons) <= {0, 2}
 
 
