@@ -11,6 +11,8 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from raftlog import aio
 from raftlog.archive.ownership import take
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.producer.delivery import open_producers
 from raftlog.config import DAY_MS, BrokerConfig, Semantics
 from raftlog.controller.reconcile import Policy
 from simulator.checks.observed_state import Violation
@@ -99,6 +101,7 @@ class Site:
         self.log: list[str] = []
         self._seed = seed
         self._logs: dict[str, aio.Log] = {}
+        self._clients: dict[str, ClusterClient] = {}
         self._audited: dict[str, dict[bytes | None, Callable[[bytes], None]]] = {}
         self._violation: Violation | None = None
 
@@ -173,8 +176,12 @@ class Site:
     def connect(self, process: str) -> aio.Log:
         """Return the Log of a simulated process, which stays open until the process is killed."""
         if process not in self._logs:
-            self._logs[process] = aio.Log(self.cluster.bootstrap, lambda _: self.cluster.client(process))
+            self._logs[process] = aio.Log(self.cluster.bootstrap, lambda _: self._new_client(process))
         return self._logs[process]
+
+    def _new_client(self, process: str) -> ClusterClient:
+        self._clients[process] = self.cluster.client(process)
+        return self._clients[process]
 
     def held_by(self, process: str) -> list[object]:
         """Return the Log of a process, if it has one. A writer has no task that would lead a census to it."""
@@ -186,6 +193,11 @@ class Site:
         self._logs.pop(process, None)
         if process in self.programs:
             self.programs[process].task = None
+
+        # A real process takes its modules with it. Here all processes share them, and the loop keeps the
+        # objects of killed ones, so the census would report their producers as a leak.
+        if (client := self._clients.pop(process, None)) is not None:
+            open_producers.difference_update(map(id, client.producers))
 
     def run(self, process: str, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in a simulated process, and return its result."""
