@@ -203,7 +203,8 @@ def test_callbacks_run_on_the_io_thread_and_cannot_block_on_it(world: RealWorld)
     world.do(world.cluster.create, TOPIC)
     heard: list[Any] = []
     done = threading.Event()
-    with world.log.producer() as producer:
+    # The record waits for the flush. If it were acknowledged first, its callback would run on this thread.
+    with world.log.producer(linger_ms=60_000) as producer:
 
         def callback(delivery: Delivery) -> None:
             heard.append(delivery.result().offset)
@@ -215,6 +216,8 @@ def test_callbacks_run_on_the_io_thread_and_cannot_block_on_it(world: RealWorld)
                 heard.append(str(error))
 
         producer.send(TOPIC, b"v").add_done_callback(callback)
+        producer.flush()
+        producer.flush()  # This sends the callback's records.
         assert done.wait(PATIENCE_S)
     assert heard[:2] == [0, "raftlog-io"]
     assert "await it" in heard[2]
