@@ -87,6 +87,8 @@ def test_a_killed_promises_actor_leaves_the_deliveries_alone(log: raftlog.Log) -
         assert first.result(PATIENCE_S).offset == 0
         with pytest.raises(ray.exceptions.RayActorError):
             ray.get(lost, timeout=PATIENCE_S)
+        # Ray reports the death to raftlog on another thread. A ref that is taken before that fails too.
+        until("the actor's death has been noticed", lambda: promises._promises.actor is None)
         assert ray.get(producer.send("promises", b"b").ref, timeout=PATIENCE_S).offset == 1, (
             "the killed actor that resolves delivery refs should have been replaced"
         )
