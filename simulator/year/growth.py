@@ -48,6 +48,10 @@ MAY_GROW: Final = (
     MayGrow("VOLUMES bytes", "The number of retained volumes varies, and each adds 85 bytes.", limit=500),
     MayGrow(".snap bytes", "Four to six segments are retained, with up to 500 bytes each.", "requests", 3000),
     MayGrow(".snap bytes", "Bad records are rare, so one to five segments are retained.", "*.dead", 3000),
+    *(
+        MayGrow(what, "The programs have 50 to 60 fetch sessions, which move with the leaders.", limit=35)
+        for what in ("FetchSession", "_ConnectionSessions.by_number")
+    ),
     MayGrow("PartitionQueues._markers", "The newest 256 to 512 transaction markers.", limit=512),
     MayGrow("PartitionQueues._markers", "This topic has two partitions, which add up.", "orders", 2 * 512),
     MayGrow(".seg bytes", "This topic has no retention, and each election adds an entry.", "*.late", 10_000),
