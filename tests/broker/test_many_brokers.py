@@ -352,9 +352,9 @@ def test_the_cluster_survives_losing_three_of_ten_brokers_at_once(brokers):
         kept = {index for index, count in enumerate(on_dead()) if count < 2}
         for broker_id in sorted(dead):
             cluster.cut_power(broker_id)
-        world.loop.run_for(3.0)
+        world.loop.run_for(4.0)  # The last election ends after about 3 s, depending on the random timeouts.
         assert led() >= kept
-        world.loop.run_for(9.0)
+        world.loop.run_for(8.0)
         assert 1 not in on_dead()
         assert len(voters(cluster) - dead) == 5
         mover.kill_controllers()
