@@ -26,6 +26,12 @@ with log.producer() as producer:
     print("sent", flush=True)
     print("offset", ray.get(producer.send("orders", b"2").ref).offset)
 """
+# Ray searches the machine's processes for a cluster, and would find the one that other tests share.
+HIDE_OTHER_RAYS = """
+import functools
+from ray._private import services
+services.find_gcs_addresses = functools.cache(frozenset)
+"""
 LEAVE_A_STUCK_ACTOR = """
 import ray, raftlog
 from raftlog.actors import launch, uv_hook
@@ -97,6 +103,7 @@ def nodes(project: Project, tmp_path: Path, sessions: str) -> Iterator[RayNodes]
 def test_a_program_starts_its_own_ray_from_a_subfolder(
     project: Project, tmp_path: Path, sessions: str
 ) -> None:
+    (project.folder / "first.py").write_text(HIDE_OTHER_RAYS + PROGRAM)
     variables = {**SECRET, **PATIENT, **LOOPBACK, **keep_to_itself(tmp_path / "home"), "RAY_TMPDIR": sessions}
     done = project.uv("run", "../first.py", folder="sub", **variables)
     assert (done.returncode, done.stdout) == (0, "sent\noffset 1\n"), done.stderr
