@@ -93,6 +93,7 @@ def estimate_tests(tree: str) -> Estimates:
 def list_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
     """Return the pieces of ``make test-all``, beginning with those that most often find a fault."""
     pieces = _regression_pieces(settings, estimates)
+    pieces += [_short_run_piece(platform) for platform in _platforms(settings)]
     pieces += [
         make_piece(f"fuzz-{part}", "fuzz", Files(), INPUTS=settings.inputs, PART=f"{part}/{FUZZ_PARTS}")
         for part in range(1, FUZZ_PARTS + 1)
@@ -141,16 +142,32 @@ def _regression_pieces(settings: Settings, estimates: Estimates) -> list[Piece]:
             *_test_pieces("ray", "ray-tests", files),
             make_piece("platform", "platform", dependencies.of_tests("platform")),
         ]
-        for name in [each for each in SHORT_RUNS if getattr(settings, each)]:
-            short = make_piece(
-                f"{name}-short", name, dependencies.of_tests(name), ARGS=f"-k '{SHORT_RUNS[name]}'"
-            )
-            # The full run is one long piece, because its tests share a cluster and an installation.
-            pieces += [short, make_piece(name, name, dependencies.of_platform(name))]
+    for platform in _platforms(settings):
+        pieces += _full_run_pieces(platform)
     pieces += _earlier_pieces(settings)
     pieces += [make_piece(name, name, Files()) for name in ("lowest-others", "lowest-tables")]
     pieces += [make_piece(f"kafka-apps-{name}", "kafka-apps", ARGS=name) for name in KAFKA_APPLICATIONS]
     return pieces
+
+
+def _platforms(settings: Settings) -> list[str]:
+    """Return the names of the platforms that are tested, out of "kubernetes" and "machines"."""
+    return [name for name in SHORT_RUNS if settings.ray and getattr(settings, name)]
+
+
+def _short_run_piece(platform: str) -> Piece:
+    """Return the part of a platform's full run that ``make test-all`` repeats after any change."""
+    selection = f"-k '{SHORT_RUNS[platform]}'"
+    return make_piece(f"{platform}-short", platform, dependencies.of_tests(platform), ARGS=selection)
+
+
+def _full_run_pieces(platform: str) -> Iterator[Piece]:
+    """Yield a piece for each test file of a platform. A file is not split, because its tests share an
+    installation.
+    """
+    for path in sorted((ROOT / "tests" / platform).glob("test_*.py")):
+        name = path.stem.replace("test", platform, 1).replace("_", "-")
+        yield make_piece(name, platform, dependencies.of_platform(platform), ARGS=f"-k {path.name}")
 
 
 def _earlier_pieces(settings: Settings) -> list[Piece]:
