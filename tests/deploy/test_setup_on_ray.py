@@ -4,12 +4,15 @@ import base64
 import importlib.metadata
 import json
 import os
+import signal
+import subprocess
 import tempfile
 import types
 
 import pytest
 import yaml
 from ray_nodes import BIN, LOOPBACK, PATIENT, SECRET, free_port, keep_to_itself, kill_tree, start_node
+from waiting import until
 
 import raftlog
 from tests.deploy.fake_kuberay import apis, on_head
@@ -91,3 +94,27 @@ def test_the_steps_create_secure_and_shrink_a_cluster(head, tmp_path, capsys):
     assert "topic orders has 2 replicas, but only 1 brokers would remain" in printed
     assert PASSWORD not in printed + json.dumps(head._call("GET", "jobs/"))
     assert head.ray_version() == importlib.metadata.version("ray")
+
+
+def test_a_broker_that_keeps_rejecting_its_settings_fails_the_check(head, tmp_path, capsys):
+    certificate, key = tmp_path / "tls.crt", tmp_path / "tls.key"
+    request = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=raftlog"]
+    subprocess.run([*request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    config = {"native_port": free_port(), "tls_cert_file": str(certificate), "tls_key_file": str(key)}
+    # A replacement would fail under another id, and the check must not depend on that.
+    options = {"data_dir": "$VOLUME/raftlog", "replace_after": "1d", "config": config}
+    options |= {"label_selector": {"raftlog/role": "broker"}}
+    create = ["autostart", "--create", "--nodes", "2"]
+    assert head.run("command", arguments=create, options=yaml.safe_dump(options)) == 0
+    password_file = tmp_path / "password"
+    password_file.write_text(PASSWORD)
+    login = {"user": "ann", "add": "if_new", "password_file": str(password_file), "require_login": True}
+    assert head.run("secure", **login) == 0
+    with raftlog.connect(servers=f"127.0.0.1:{config['native_port']}", user="ann", password=PASSWORD) as log:
+        broker = log.describe_cluster().brokers[-1]
+
+    certificate.unlink()
+    os.kill(broker.pid, signal.SIGKILL)
+
+    until("the check fails", lambda: head.run("check_starts") == 1)
+    assert f"broker {broker.id} does not start: tls_cert_file={certificate}" in capsys.readouterr().out

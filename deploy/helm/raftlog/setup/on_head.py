@@ -108,13 +108,25 @@ def check_starts() -> None:
             return {}
         return {broker: why for broker, why in brokers.items() if "ConfigError: " in str(why)}
 
+    def current_attempt(broker: int) -> object:
+        """Return the actor that is starting a broker, or None between two attempts. Each has a new actor."""
+        try:
+            return ray.get_actor(f"default:broker-{broker}", "raftlog")
+        except ValueError:
+            return None
+
     attach_ray()
-    first, deadline = errors(), time.monotonic() + CALL_TIMEOUT_S
-    # An error may come from a pod that has been replaced since. Its text names the process, so a different
-    # text shows that a new attempt has failed too.
-    while first and (latest := errors()) and time.monotonic() < deadline:
-        for broker, why in latest.items():
-            if why != first.get(broker):
+    deadline = time.monotonic() + CALL_TIMEOUT_S
+    first_attempts: dict[int, object] = {}
+    # An error may come from a pod that has been replaced since. It counts only after an attempt has ended
+    # during this step. The error's text cannot show that, because it is the same for every attempt.
+    while (failing := errors()) and time.monotonic() < deadline:
+        for broker in failing:
+            attempt = current_attempt(broker)
+            if attempt is None:
+                continue
+            first_attempt = first_attempts.setdefault(broker, attempt)
+            if attempt != first_attempt and (why := errors().get(broker)):
                 reason = why.rpartition("ConfigError: ")[2]
                 sys.exit(f"broker {broker} does not start: {reason}; correct the values, or roll back")
         time.sleep(POLL_S)
