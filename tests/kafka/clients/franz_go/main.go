@@ -103,6 +103,12 @@ func transact(servers kgo.Opt, topic, target string, count int) {
 			session.Produce(context.Background(), kgo.KeySliceRecord(each.Key, each.Value), promise.Promise())
 		}
 		committed, err := session.End(context.Background(), promise.Err() == nil)
+		// franz-go stops looking for the coordinator if it dials the dead broker twice in a row, by its id and
+		// as a seed. It has then aborted the transaction and rewound, so the loop can repeat these records.
+		if err != nil && strings.HasPrefix(err.Error(), "unable to commit transaction offsets: unable to dial") {
+			log.Print(err)
+			continue
+		}
 		check(err)
 		if committed {
 			count -= len(records)
