@@ -63,6 +63,7 @@ def check(folder: Path, *command: str) -> str:
 
 
 def test_mypy(tmp_path: Path) -> None:
+    """mypy 2.5.0 infers Any for the result of ``run.step``, so constraints.txt keeps an older version."""
     said = check(tmp_path, "mypy", "--strict", "--warn-unreachable", "--output=json")
     found = [json.loads(line) for line in said.splitlines() if line]
     assert {(each["file"], each["line"]) for each in found if each["severity"] == "error"} == WRONG, said
