@@ -219,16 +219,16 @@ def test_ray_and_jepsen_can_be_left_out() -> None:
 @pytest.mark.parametrize("name", ["kubernetes", "machines"])
 def test_a_piece_that_needs_root_can_be_left_out(name: str) -> None:
     without = list_pieces(replace(SETTINGS, **{name: False}), ESTIMATES)
-    assert [each.name for each in list_pieces(SETTINGS, ESTIMATES) if each not in without] == [
-        f"{name}-short",
-        name,
-    ]
+    left_out = [each for each in list_pieces(SETTINGS, ESTIMATES) if each not in without]
+    files = sorted(path.name for path in (ROOT / "tests" / name).glob("test_*.py"))
+    assert [each.command for each in left_out[:-1]] == [("make", name, f"ARGS=-k {file}") for file in files]
+    assert left_out[-1].name == f"{name}-short"
 
 
 @cache
 def real_pieces_and_tree():
     folders = {f"tests/{each}/test_a.py": 1 for each in ("raft", "storage", "manual", "processing")}
-    return list_release_pieces(SETTINGS, {"unit": folders, "ray": ESTIMATES["ray"]}, "1"), read_tree(ROOT)
+    return list_pieces(SETTINGS, {"unit": folders, "ray": ESTIMATES["ray"]}), read_tree(ROOT)
 
 
 @pytest.mark.parametrize(
@@ -243,7 +243,7 @@ def real_pieces_and_tree():
         ("raftlog/actors/launch.py", "kubernetes machines", ""),
         ("cluster.yaml", "kubernetes machines", ""),
         ("constraints.txt", "unit-raft kubernetes machines kafka-apps-spark", ""),
-        ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 new-seeds kubernetes machines"),
+        ("docs/process/windows.md", "static unit-manual", "unit-raft year-1 schemas kubernetes machines"),
         ("tests/raft/test_transfer.py", "static unit-raft", "unit-storage year-1 kubernetes-short"),
         ("tests/processing/stateful_stage/state_kit.py", "unit-processing unit-storage", "kubernetes"),
         ("tests/raft/test_replication.py", "unit-raft unit-storage", "kubernetes"),  # another test runs it
@@ -258,6 +258,7 @@ def test_a_piece_is_repeated_only_if_one_of_its_files_has_changed(
     pieces, before = real_pieces_and_tree()
     after = before._replace(hashes=before.hashes | {changed: b"another hash"})
     files = {each.name: each.files for each in pieces}
+    files |= {"kubernetes": files["kubernetes-scenarios"], "machines": files["machines-cluster-yaml"]}
     names = [*repeated.split(), *kept.split()]
     assert [
         each for each in names if before.digest(files[each]) != after.digest(files[each])
@@ -276,7 +277,9 @@ def test_the_release_check_leaves_out_only_jepsen_and_samples_only_random_runs()
     assert len({each.name for each in release}) == len(release)
     left_out = {each.command[1] for each in everything} - {each.command[1] for each in release}
     assert left_out == {"jepsen-plain", "jepsen-tls", "jepsen-world"}
-    sampled = {each.command[1] for each in everything if each not in release} - left_out
+    # The full runs on Kubernetes and machines include the tests of the short ones.
+    others = [each for each in everything if each not in release and not each.name.endswith("-short")]
+    sampled = {each.command[1] for each in others} - left_out
     assert sampled == {
         "seeds",
         "year",
