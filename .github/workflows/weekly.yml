@@ -15,8 +15,8 @@ jobs:
       fail-fast: false
       matrix:
         only:
-          - kubernetes
-          - machines
+          - kubernetes-argo-cd kubernetes-releases kubernetes-scenarios
+          - machines-[!s]*
           - soak year-*
           - kafka-apps-*
           - jepsen-*
