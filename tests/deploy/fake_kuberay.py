@@ -57,8 +57,12 @@ def patch(cluster, body):
     metadata |= changes
 
 
-def is_broken(pod):
+def lacks_certificate(pod):
     return pod["revision"] == "no certificate" and pod["group"].startswith("broker")
+
+
+def is_broken(pod):
+    return lacks_certificate(pod) or pod.get("has_dead_broker", False)
 
 
 class World:
@@ -279,7 +283,7 @@ class World:
                 else on_head.EXIT_NO_BROKERS
             )
         if step == "check_starts":
-            return int(any(map(is_broken, self.pods.values())))
+            return int(any(map(lacks_certificate, self.pods.values())))
         if step == "check_values":
             return int(arguments["archive"] != self.archive or arguments["removed_user"] in self.users)
         if step == "command" and "--create" in arguments["arguments"] and not self.has_data:
@@ -287,6 +291,8 @@ class World:
             self._use(arguments["options"])
         if step in ("running", "settle", "healthy") or "--create" in arguments.get("arguments", ()):
             self.wait()
+        if step == "settle" and any(map(is_broken, self.pods.values())):
+            return on_head.EXIT_BROKER_LOST
         if step == "secure":
             is_new = not (self.users or self.is_login_required)
             if arguments["user"] and {"always": True, "if_new": is_new, "never": False}[arguments["add"]]:

@@ -90,6 +90,23 @@ def test_a_new_image_replaces_the_head_and_then_one_broker_at_a_time(new_world):
         assert world.revisions() == dict.fromkeys(GROUPS, "two")
 
 
+@pytest.mark.parametrize("group", GROUPS[1:])
+def test_a_pod_whose_broker_dies_after_the_head_was_replaced_is_replaced_first(world, monkeypatch, group):
+    (pod,) = [each for each in world.pods.values() if each["group"] == group]
+    run_step = world.run
+
+    def lose_broker_while_settling(step, **arguments):
+        if step == "settle" and world.deleted == GROUPS[:1]:
+            pod["has_dead_broker"] = True
+        return run_step(step, **arguments)
+
+    monkeypatch.setattr(world, "run", lose_broker_while_settling)
+    world.helm(release(), "two")
+    assert world.deleted[:2] == [GROUPS[0], group]
+    assert world.revisions() == dict.fromkeys(GROUPS, "two")
+    assert not world.unsafe_deletions
+
+
 def test_rolling_back_from_an_image_that_cannot_be_pulled_stops_no_broker(world):
     with pytest.raises(AssertionError, match="is still waiting"):
         world.helm(release(), "unpullable")

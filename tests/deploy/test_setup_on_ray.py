@@ -87,7 +87,7 @@ def test_the_steps_create_secure_and_shrink_a_cluster(head, tmp_path, capsys):
         assert head.run("drain", groups=["broker-1"]) == 0
         assert (brokers()["broker-1"].replicas, brokers()["broker-0"].state) == (0, "alive")
         assert head.run("undrain", groups=["broker-1"]) == 0
-        assert head.run("settle") == 0
+        assert head.run("settle", patience_s=0) == 0
         assert brokers()["broker-1"].state == "alive"
 
     printed = capsys.readouterr().out

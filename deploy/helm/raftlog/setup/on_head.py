@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from raftlog import Log
+    from raftlog import ClusterDescription, Log
 
 EXIT_NO_BROKERS: Final = 10
+EXIT_BROKER_LOST: Final = 11
 START_TIMEOUT_S: Final = 300.0
 CALL_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 2.0
@@ -43,12 +44,19 @@ def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None
         time.sleep(POLL_S)
 
 
-def why_not_in_sync(log: Log) -> str:
-    """Return why it is not safe to stop a broker now, or an empty string if it is safe."""
-    cluster = log.describe_cluster()
+def why_broker_is_missing(cluster: ClusterDescription) -> str:
+    """Return which broker has replicas but does not respond, or an empty string."""
     for broker in cluster.brokers:
         if broker.state == "lost" and broker.replicas:
             return f"broker {broker.id} does not respond"
+    return ""
+
+
+def why_not_in_sync(log: Log) -> str:
+    """Return why it is not safe to stop a broker now, or an empty string if it is safe."""
+    cluster = log.describe_cluster()
+    if reason := why_broker_is_missing(cluster):
+        return reason
     lost = {broker.id for broker in cluster.brokers if broker.state == "lost"}
     topics = [*cluster.internal, *(log.describe_topic(name) for name in log.topics())]
     partitions = [(f"{topic.name}[{each.index}]", each) for topic in topics for each in topic.partitions]
@@ -157,9 +165,19 @@ def check_values(archive: str | None, removed_user: str) -> None:
     wait(check, START_TIMEOUT_S)
 
 
-def settle() -> None:
-    """Wait until all replicas are in sync."""
-    wait(why_not_in_sync)
+def settle(patience_s: float) -> None:
+    """Wait until all replicas are in sync.
+
+    After ``patience_s``, exit with ``EXIT_BROKER_LOST`` if a broker with replicas does not respond.
+    """
+    deadline = time.monotonic() + patience_s
+
+    def why_not(log: Log) -> str:
+        if time.monotonic() >= deadline and why_broker_is_missing(log.describe_cluster()):
+            sys.exit(EXIT_BROKER_LOST)
+        return why_not_in_sync(log)
+
+    wait(why_not)
 
 
 def running() -> None:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from apis import POLL_S, Failed, Head, Kubernetes, Rejected, Unavailable, wait
-from on_head import EXIT_NO_BROKERS
+from on_head import EXIT_BROKER_LOST, EXIT_NO_BROKERS
 from ray_cluster import HEAD_GROUP, Pod, RayCluster, is_broker_group
 from release import Release, check_image, option
 from state import State
@@ -204,23 +204,30 @@ class Setup:
             elif pod.group != HEAD_GROUP and (idle := self._without_brokers(outdated)):
                 cluster.delete_pods(idle)
             elif wait(partial(cluster.why_not, others, "ready"), timeout_s):
-                self._delete_when_settled(pod)
+                if self._wait_until_safe_to_delete(pod, timeout_s):
+                    cluster.delete_pods([pod])
+                else:
+                    # A broker has died meanwhile. If its pod has another release than the head, it cannot
+                    # restart there. The next round therefore chooses again, and replaces that pod first.
+                    timeout_s *= 2
             elif pod.group == HEAD_GROUP:  # The missing broker may be waiting for the new head.
                 cluster.delete_pods([pod])
             else:
                 self._run("check_starts")
                 timeout_s *= 2  # Ray keeps a record of each step, so a long wait must not repeat them often.
 
-    def _delete_when_settled(self, pod: Pod) -> None:
+    def _wait_until_safe_to_delete(self, pod: Pod, patience_s: float) -> bool:
+        """Return True when all replicas are in sync, or False if a broker is lost after ``patience_s``."""
         # Readiness is up to several probes out of date, so the brokers are asked as well. The exception is a
         # pod that is the only one not to be ready, because its broker may never catch up.
-        if not self._cluster.why_not([pod.group], "ready"):
-            if pod.group != HEAD_GROUP:
-                # The next pod may open the Kafka port. After a rollback to raftlog 1.2, only the cluster's
-                # security settings would protect that port.
-                self._secure()
-            self._run("settle")
-        self._cluster.delete_pods([pod])
+        if self._cluster.why_not([pod.group], "ready"):
+            return True
+
+        if pod.group != HEAD_GROUP:
+            # The next pod may open the Kafka port. After a rollback to raftlog 1.2, only the cluster's
+            # security settings would protect that port.
+            self._secure()
+        return self._run("settle", expected_code=EXIT_BROKER_LOST, patience_s=patience_s) == 0
 
     def _has_brokers(self, **arguments: Any) -> bool:
         return self._head.run("find_brokers", **arguments) != EXIT_NO_BROKERS
@@ -265,13 +272,15 @@ class Setup:
             self._state.save(draining=" ".join(sorted({*state["draining"].split(), *groups})))
             self._run("drain", groups=groups)
 
-    def _run(self, step: str, **arguments: Any) -> None:
-        """Run a step of on_head.py, and fail unless it succeeds."""
+    def _run(self, step: str, *, expected_code: int = 0, **arguments: Any) -> int:
+        """Run a step of on_head.py, and return its exit code. Fail unless that is 0 or ``expected_code``."""
         name = " ".join(["raftlog", *arguments["arguments"]]) if step == "command" else step
         self._cluster.get()  # This raises if a later upgrade has taken over.
         print(f"on the head: {name}")
-        if self._head.run(step, **arguments):
+        code = self._head.run(step, **arguments)
+        if code not in (0, expected_code):
             raise Failed(f"the step `{name}` has failed, for the reason above")
+        return code
 
 
 def run(setup: Setup, phase: str) -> None:
