@@ -55,7 +55,11 @@ def draining_nodes() -> Mapping[str, int]:
     Ray has no public API for this. If the private one is missing or has changed, nodes leave without warning,
     and their replicas are replaced afterwards.
     """
-    get_draining = ray_private("state", "state", "get_draining_nodes")
+    # The GCS client's call raises an exception if the head stops during the request. The older call aborts
+    # this process instead, so it serves only the versions of Ray that have no other.
+    get_draining = ray_private("worker", "global_worker", "gcs_client", "get_draining_nodes")
+    if get_draining is None:
+        get_draining = ray_private("state", "state", "get_draining_nodes")
     if get_draining is None:
         return {}
     deadlines = get_draining()
