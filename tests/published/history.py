@@ -7,6 +7,7 @@ kind               fields
 =================  ===========================================================================================
 acknowledged       topic, partition, offset, value. The offset may be null after a retry by librdkafka
 failed             topic, partition, value, error, maybe: whether it may have been written
+deleting           topic, key: a tombstone is about to be sent
 opened             topic, and group if it is a member; uncommitted: whether the new reader sees all records
 read               topic, records: a list of [partition, offset, value]
 end                topic: a reader has reached the end of the topic

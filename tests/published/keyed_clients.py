@@ -27,6 +27,8 @@ def writer(client: Client, topic: str, partitions: int = 1, rate: float = 300, s
             key, value = f"{client.name}/{int(KEYS * random.random() ** 4)}", f"{client.name}:{number}"
             if random.random() < DELETED_SHARE:
                 value = ""
+                # If this client is killed before the answer, only this event explains why the key is gone.
+                client.history.note("deleting", topic=topic, key=key)
             partition = hash(key) % partitions
             data = payload(value, size) if value else None
             sent.append(

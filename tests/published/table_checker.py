@@ -13,8 +13,8 @@ went back             the offsets of one read are not in order
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Container, Mapping, Sequence
 
 from tests.published.checker import LOST, Findings, Place
 from tests.published.history import Event
@@ -41,7 +41,13 @@ def check_tables(events: Sequence[Event], topic: str) -> Findings:
         sorted((each for each in mine if each["kind"] == "table"), key=lambda table: table["since"])
     )
     before: dict[int, dict[str, Version]] = {}
+    unanswered = Counter[str]()
     for event in mine:
+        if event["kind"] == "deleting":
+            unanswered[event["key"]] += 1
+        if event["kind"] in ("acknowledged", "failed") and not event["value"]:
+            unanswered[event["key"]] -= 1
+
         while waiting and waiting[0]["since"] < event["t"]:
             before[id(waiting.popleft())] = dict(newest)
         if event["kind"] == "acknowledged" and newest.get(event["key"], (-1, ""))[0] < event["offset"]:
@@ -51,7 +57,7 @@ def check_tables(events: Sequence[Event], topic: str) -> Findings:
             # read, and compaction may already have removed the older one.
             due = before.pop(id(event)).items()
             same = {key: version for key, version in due if newest[key] == version and key not in doubtful}
-            _check_table(found, event, same)
+            _check_table(found, event, same, maybe_deleted=+unanswered)
     return found
 
 
@@ -68,8 +74,14 @@ def _check_places(found: Findings, events: Sequence[Event]) -> None:
     found.add("inconsistent offset", differing)
 
 
-def _check_table(found: Findings, table: Event, due: Mapping[str, Version]) -> None:
-    """Compare one read with ``due``, the newest version of each key that did not change during the read."""
+def _check_table(
+    found: Findings, table: Event, due: Mapping[str, Version], *, maybe_deleted: Container[str]
+) -> None:
+    """Compare one read with ``due``, the newest version of each key that did not change during the read.
+
+    Args:
+        maybe_deleted: The keys for which a tombstone was sent and not answered. They may be missing.
+    """
     held: dict[str, Version] = {}
     position: dict[int, int] = {}
     back, lost, returned = [], [], []
@@ -80,7 +92,7 @@ def _check_table(found: Findings, table: Event, due: Mapping[str, Version]) -> N
         held[key] = offset, value
     for key, (offset, value) in due.items():
         if key not in held:
-            if value:
+            if value and key not in maybe_deleted:
                 lost.append(f"{key}: {value} at {offset}")
         elif held[key][0] < offset:
             returned.append(f"{key}: {held[key][1]} at {held[key][0]}, not {value or 'deleted'} at {offset}")

@@ -16,6 +16,10 @@ def written(t: float, record: tuple[int, int, str, str]) -> Event:
     return {"kind": "acknowledged", "who": "w", "topic": "k", "t": t, **fields}
 
 
+def deleting(t: float, key: str) -> Event:
+    return {"kind": "deleting", "who": "w", "topic": "k", "t": t, "key": key}
+
+
 def table(since: float, t: float, *rows: tuple[int, int, str, str]) -> Event:
     return {"kind": "table", "who": "r", "topic": "k", "since": since, "t": t, "rows": list(rows)}
 
@@ -55,6 +59,18 @@ def test_write_during_a_read_may_compact_away_earlier_records() -> None:
 def test_a_write_that_failed_may_have_deleted_a_key() -> None:
     failed = {"kind": "failed", "who": "w", "topic": "k", "t": 3.5, "key": "b", "value": "", "maybe": True}
     assert not anomalies(*WRITTEN, failed, table(4, 5, C))
+
+
+def test_a_tombstone_of_a_killed_writer_may_have_deleted_its_key() -> None:
+    assert not anomalies(*WRITTEN, deleting(3.5, "b"), table(4, 5, C))
+    assert anomalies(*WRITTEN, deleting(3.5, "a"), table(4, 5, C)) == {"lost": 1}
+    assert anomalies(*WRITTEN, deleting(3.5, "a"), table(4, 5, A, B)) == {"returned": 1}
+    assert anomalies(*WRITTEN, table(4, 5, C), deleting(6, "b")) == {"lost": 1}
+
+
+def test_an_answered_tombstone_does_not_excuse_the_loss_of_a_later_value() -> None:
+    deleted = [deleting(3.5, "b"), written(4, (0, 3, "b", ""))]
+    assert anomalies(*WRITTEN, *deleted, written(5, (0, 4, "b", "w:4")), table(6, 7, C)) == {"lost": 1}
 
 
 def test_an_offset_holds_two_values() -> None:
