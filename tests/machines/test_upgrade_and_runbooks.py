@@ -126,10 +126,9 @@ def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
 
 
 def test_the_runbook_for_a_restore():
-    assert (
-        "later writes are lost" in attempt(HEAD, quoted_from("disasters", "raftlog archive restore")).stdout
-    )
-    on(HEAD, quoted_from("disasters", "raftlog archive restore --yes"))
+    restore = quoted_from("disasters", "raftlog archive restore")
+    assert "later writes are lost" in attempt(HEAD, restore).stdout
+    on(HEAD, f"{restore} --yes")
     on(HEAD, CHECK)
     on(HEAD, quoted_from("disasters", "raftlog archive verify --all-data"))
     assert numbers_in("sales") == list(range(1, 101))
