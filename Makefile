@@ -1,6 +1,6 @@
 # Two commands matter: `make demo` and `make test`. Each builds .venv first if it has to.
 #
-# PYTHON: the interpreter to build .venv from (3.11 or newer).
+# PYTHON: the interpreter to build .venv from (by default, the version in .python-version, because Ray has no build for 3.15).
 # SEEDS:  how many seeds `make simulate` runs.
 # SEED, MINUTES: the seed and the duration of `make world`. MINUTES also applies to `make soak`, and SEED to `make year`.
 # KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
@@ -9,13 +9,14 @@
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
 # JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
 # URL:    the address of the public repository, for the links of `make packages` and `make release`.
-# ROWS:   which environments `make installs` tries, such as "3.11-oldest-wheel 3.14-*".
+# ROWS:   which environments `make installs` tries, such as "3.14-oldest-wheel 3.14-newest-*".
 # KEEP:   `make test-all KEEP=yes` does not repeat the pieces that passed before the files changed.
 # ONLY:   which pieces `make test-all` runs, such as "unit-* world".
 # TESTS:  which files or folders `make unit` and `make ray-tests` run.
 # PART:   which part of their work `make unit`, `ray-tests`, `fuzz` and `planted` do, such as 2/5.
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+PYTHON_VERSION := $(shell cat .python-version)
+PYTHON ?= $(shell command -v python$(PYTHON_VERSION) || command -v python3)
 RAY    ?= yes
 JEPSEN ?= yes
 KUBERNETES ?= yes
@@ -116,7 +117,7 @@ setup: $(READY)  ## Create .venv and install everything (the other targets do th
 # The stamp is older than these files exactly when the dependencies may have changed.
 $(READY): pyproject.toml constraints.txt
 	$(SAY) "setting up .venv with $(PYTHON)"
-	@$(PYTHON) -c 'import sys; sys.exit("raftlog needs Python 3.11 or newer, this is " + sys.version.split()[0]) if sys.version_info < (3, 11) else 0'
+	@$(PYTHON) -c 'import sys; sys.exit("raftlog needs Python 3.14 or newer, this is " + sys.version.split()[0]) if sys.version_info < (3, 14) else 0'
 	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	@test -x $(BIN)/uv || $(BIN)/python -m pip install --quiet --disable-pip-version-check uv
 	@VIRTUAL_ENV="$(CURDIR)/.venv" $(BIN)/uv pip install --quiet -c constraints.txt -e '.[$(EXTRAS)]'
@@ -402,5 +403,5 @@ screenshots: $(READY)  ## Take the console's screenshots for the docs (needs Chr
 	@PYTHONPATH=.:tests/ray $(BIN)/python -m tests.console.browser.screenshots
 
 constraints: $(READY)  ## Update constraints.txt to the newest releases of all dependencies; run `make test` afterwards
-	@$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --all-extras --no-header --no-annotate \
+	@$(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_VERSION) --all-extras --no-header --no-annotate \
 	  pyproject.toml -o constraints.txt
