@@ -69,7 +69,6 @@ class Meter:
         self._is_on, self._sees_copies = True, copies
         if copies:
             tracemalloc.start()
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this on some frame before settrace().
         self.on_resume()
         try:
             yield
@@ -96,6 +95,8 @@ class Meter:
             if self._sees_copies:  # C code may have copied data before it calls this function.
                 self._count_allocation(is_leaving=True)
             if tracer is not None:
+                # Python turns on the events for instructions only if the frame already has its tracer.
+                frame.f_trace = tracer
                 frame.f_trace_lines, frame.f_trace_opcodes = False, True
             return tracer
 

@@ -60,7 +60,6 @@ class Visits:
         if not points:
             return None
         frame.f_trace_lines = False
-        frame.f_trace_opcodes = True
 
         def trace(frame: FrameType, event: str, _: Any) -> Any:
             point = points.get(frame.f_lasti)
@@ -70,6 +69,9 @@ class Visits:
                 self._act(point, passed)
             return trace
 
+        # Python turns on the events for instructions only if the frame already has its trace function.
+        frame.f_trace = trace
+        frame.f_trace_opcodes = True
         return trace
 
 
