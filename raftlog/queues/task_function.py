@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from annotationlib import ForwardRef
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -12,6 +13,7 @@ from typing import Annotated, Any, Final, TypeAlias, Union, cast, get_args, get_
 
 from raftlog.errors import ConfigError
 from raftlog.queues.task import Task
+from raftlog.util.signatures import signature_of
 
 Function: TypeAlias = Callable[[Task], Any]
 
@@ -44,7 +46,7 @@ def check_function(fn: Any) -> Function:
     _check_constructor(fn)
     try:
         with suppress(ValueError):  # some callables have no inspectable signature
-            inspect.signature(fn, follow_wrapped=False).bind(None)
+            signature_of(fn, follow_wrapped=False).bind(None)
     except TypeError as error:
         raise ConfigError(f"{name} must take one argument, the task: {error}") from None
     return cast(Function, fn)
@@ -60,7 +62,7 @@ def _check_constructor(fn: Any) -> None:
         return
 
     try:
-        first = next(iter(inspect.signature(fn).parameters.values()), None)
+        first = next(iter(signature_of(fn).parameters.values()), None)
     except ValueError:  # the constructor has no inspectable signature
         return
     # A constructor that names or annotates its first argument as the task does the work itself.
@@ -90,12 +92,14 @@ def _has_call_for_task(kind: type) -> bool:
 
 def _accepts(function: Callable[..., Any], *arguments: object) -> bool:
     with suppress(TypeError, ValueError):
-        inspect.signature(function).bind(*arguments)
+        signature_of(function).bind(*arguments)
         return True
     return False
 
 
 def _is_task_annotation(annotation: object) -> bool:
+    if isinstance(annotation, ForwardRef):
+        annotation = annotation.__forward_arg__
     # A string is not evaluated, because its names may have been imported only for type checkers.
     if isinstance(annotation, str):
         return bool(_TASK_ANNOTATION.search(annotation))

@@ -29,6 +29,7 @@ from raftlog.errors import ConfigError
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.yielding import collect_yielded
 from raftlog.util.shielding import shield
+from raftlog.util.signatures import signature_of
 
 log = logging.getLogger("raftlog.client")
 
@@ -56,8 +57,8 @@ def is_callable_class(fn: object) -> bool:
 def check_signature(function: Any, args: Sequence[Any], kwargs: Mapping[str, Any], problem: str) -> None:
     """Raise ConfigError, beginning with ``problem``, if the function does not accept these arguments."""
     try:
-        signature = inspect.signature(function, follow_wrapped=False)
-    except (TypeError, ValueError):  # some C functions have no inspectable signature
+        signature = signature_of(function, follow_wrapped=False)
+    except TypeError, ValueError:  # some C functions have no inspectable signature
         return
     try:
         signature.bind(*args, **kwargs)
