@@ -3,9 +3,9 @@
 #     docker build -f deploy/kuberay/Dockerfile -t raftlog:1.9.0 .        # from the top of the repository
 #
 # If you pass another RAY_VERSION with --build-arg, set the chart's value rayVersion to the same version.
-# BASE_IMAGE may be any image that is built on Ray's own, such as rayproject/ray:2.61.0-py311-gpu.
+# BASE_IMAGE may be any image that is built on Ray's own, such as rayproject/ray:2.61.0-py314-gpu.
 ARG RAY_VERSION=2.61.0
-ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py311
+ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py314
 FROM ${BASE_IMAGE}
 
 ARG RAY_VERSION

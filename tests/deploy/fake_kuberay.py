@@ -107,6 +107,7 @@ class World:
         if self.cluster is None:
             self.cluster = {"metadata": {"generation": 0}, "status": {}}
             self.running_ray = wanted.ray_version
+            self.running_python = on_head.python_version()
         self.cluster["metadata"]["generation"] += 1
         self.cluster["metadata"]["annotations"] = {ray_cluster.DIGEST: wanted.digest}
         self.cluster["spec"] = {
@@ -282,6 +283,8 @@ class World:
                 if self.is_up and hosts - set(arguments.get("except_hosts", ()))
                 else on_head.EXIT_NO_BROKERS
             )
+        if step == "compare_python":
+            return 0 if arguments["wanted"] == self.running_python else on_head.EXIT_OTHER_PYTHON
         if step == "check_starts":
             return int(any(map(lacks_certificate, self.pods.values())))
         if step == "check_values":

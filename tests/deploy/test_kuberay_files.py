@@ -284,7 +284,7 @@ def test_all_pods_have_the_image_with_raftlog() -> None:
     dockerfile = (KUBERAY / "Dockerfile").read_text()
     assert f"-t {image} " in dockerfile
     assert "ARG EXTRAS=data,kafka,archive,deployments\n" in dockerfile
-    base = "ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py311\nFROM ${BASE_IMAGE}\n"
+    base = "ARG BASE_IMAGE=rayproject/ray:${RAY_VERSION}-py314\nFROM ${BASE_IMAGE}\n"
     assert f"ARG RAY_VERSION={spec.ray_version}\n{base}" in dockerfile
 
 

@@ -165,6 +165,21 @@ def test_without_hooks_another_version_of_ray_is_rejected_before_any_pod_is_repl
     assert not world.deleted
 
 
+def test_another_version_of_python_recreates_the_raycluster_with_the_same_data(world):
+    world.running_python = "3.11"
+    world.helm(release(), "two")
+    assert (world.running_python, world.created, world.deleted) == (reconcile.python_version(), 1, [])
+    assert world.revisions() == dict.fromkeys(GROUPS, "two")
+
+
+def test_without_hooks_another_version_of_python_is_rejected_before_any_pod_is_replaced(world):
+    world.running_python = "3.11"
+    world.apply_manifest(release(), "two")
+    with pytest.raises(reconcile.Failed, match=r"Python changes to 3\.\d+: run `kubectl delete raycluster"):
+        world.setup(release()).apply()
+    assert not world.deleted
+
+
 def test_a_later_installation_recovers_the_data_and_keeps_the_secrets(world):
     before = copy.deepcopy(world.objects)
     world.setup(release()).remove()

@@ -25,8 +25,11 @@ CONDA = CACHE / "conda"
 OPERATOR = CACHE / "bin" / "ray-operator"
 CRDS = CACHE / "crds"
 DEBIAN = CACHE / "rootfs"
-PYTHON = CACHE / "python"
-KAFKA_CLIENT = CACHE / "kafka-client"
+PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
+EARLIER_PYTHON_VERSION = "3.11"
+"""The version of Python in the Dockerfile of the releases up to 1.8.0."""
+PYTHONS = {version: CACHE / f"python-{version}" for version in (PYTHON_VERSION, EARLIER_PYTHON_VERSION)}
+KAFKA_CLIENT = CACHE / f"kafka-client-{PYTHON_VERSION}"
 ARGO_CD = CACHE / "argo-cd"
 ARGO_CD_CRDS = ARGO_CD / "crds"
 
@@ -119,13 +122,14 @@ def install_programs() -> None:
             packages = "wget,ca-certificates,procps,sudo,tzdata,netbase,redis-server"
             with creating(DEBIAN, "Debian's base system, for the images") as draft:
                 run("debootstrap", "--variant=minbase", f"--include={packages}", "bookworm", draft)
-        if not PYTHON.exists():
-            with creating(PYTHON, "Python, for the images") as draft:
-                _micromamba(draft, "--relocate-prefix", "/home/ray/anaconda3", "python=3.11", "pip")
+        for version, folder in PYTHONS.items():
+            if not folder.exists():
+                with creating(folder, f"Python {version}, for the images") as draft:
+                    _micromamba(draft, "--relocate-prefix", "/home/ray/anaconda3", f"python={version}", "pip")
         if not KAFKA_CLIENT.exists():
             with creating(KAFKA_CLIENT, "the Kafka client") as draft:
                 uv = Path(sys.executable).with_name("uv")
-                options = ["--python", sys.executable, "--python-version", "3.11", "--target", draft]
+                options = ["--python", sys.executable, "--python-version", PYTHON_VERSION, "--target", draft]
                 run(uv, "pip", "install", *options, "-c", ROOT / "constraints.txt", "confluent-kafka")
 
 

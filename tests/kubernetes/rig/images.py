@@ -21,7 +21,19 @@ import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.kubernetes.rig.cache import CACHE, DEBIAN, FILES, PYTHON, ROOT, RigError, locked, run, say
+from tests.kubernetes.rig.cache import (
+    CACHE,
+    DEBIAN,
+    EARLIER_PYTHON_VERSION,
+    FILES,
+    PYTHON_VERSION,
+    PYTHONS,
+    ROOT,
+    RigError,
+    locked,
+    run,
+    say,
+)
 from tools.release.earlier import LAST_RELEASE, RELEASES
 
 RAY = importlib.metadata.version("ray")
@@ -33,6 +45,7 @@ EARLIER_RAY = "2.60.0"
 CURRENT = f"raftlog:{VERSION}"
 CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
 EARLIER = f"raftlog:{EARLIER_VERSION}"
+ON_EARLIER_PYTHON = f"raftlog:last-release-py{EARLIER_PYTHON_VERSION}"
 WITH_CHART = {"raftlog:1.2.0": RELEASES["1.2.0"], "raftlog:last-release": LAST_RELEASE}
 """The images and commits of the releases whose own charts are upgraded. The chart of 1.2.0 did all of its
 work in Helm's hooks.
@@ -56,7 +69,14 @@ def build(*, for_upgrades: bool = False) -> None:
     """
     with locked("images"):
         debian = _build("debian", _RECIPES / "debian.Dockerfile", DEBIAN)
-        base = _build("ray", _RECIPES / "ray.Dockerfile", PYTHON, base=debian, ray=RAY)
+        base = _build(
+            "ray",
+            _RECIPES / "ray.Dockerfile",
+            PYTHONS[PYTHON_VERSION],
+            inputs=PYTHON_VERSION,
+            base=debian,
+            ray=RAY,
+        )
         _export(_build_pause(), "pause:rig")
         _export(_build("redis", _RECIPES / "redis.Dockerfile", _RECIPES, base=debian), "redis:7.4")
         # Add the package extra "tables" to the Dockerfile's defaults, because one scenario writes a Delta
@@ -75,6 +95,16 @@ def build(*, for_upgrades: bool = False) -> None:
             )
             _export(_build_raftlog("earlier", base, EARLIER_RAY, read_earlier_release(*_SOURCES)), EARLIER)
         _delete_unused_blobs()
+
+
+def build_on_earlier_python() -> None:
+    """Build the last release on the Python that its own Dockerfile names."""
+    with locked("images"):
+        debian = _build("debian", _RECIPES / "debian.Dockerfile", DEBIAN)
+        python = PYTHONS[EARLIER_PYTHON_VERSION]
+        base = _build("earlier-python", _RECIPES / "ray.Dockerfile", python, base=debian, ray=RAY)
+        files = read_earlier_release(*_SOURCES, commit=LAST_RELEASE)
+        _export(_build_raftlog("on-earlier-python", base, RAY, files), ON_EARLIER_PYTHON)
 
 
 def import_into(ctr: Sequence[object]) -> None:

@@ -15,7 +15,6 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from tests.kubernetes.rig import cache, images
 from tests.kubernetes.rig.cache import CACHE, RigError
@@ -37,10 +36,9 @@ _ENVIRONMENT = (
     f"KUBECACHEDIR={STATE / 'kubectl'}",
     *(f"HELM_{kind}_HOME={STATE / 'helm'}" for kind in ("CACHE", "CONFIG", "DATA")),
 )
-_T = TypeVar("_T")
 
 
-def until(what: str, condition: Callable[[], _T], *, every_s: float = 2.0) -> _T:
+def until[T](what: str, condition: Callable[[], T], *, every_s: float = 2.0) -> T:
     """Wait until ``condition`` returns a true value, and return that value.
 
     This function polls less often than ``waiting.until``, because most conditions here start a process.

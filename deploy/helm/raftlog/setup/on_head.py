@@ -17,9 +17,15 @@ if TYPE_CHECKING:
 
 EXIT_NO_BROKERS: Final = 10
 EXIT_BROKER_LOST: Final = 11
+EXIT_OTHER_PYTHON: Final = 12
 START_TIMEOUT_S: Final = 300.0
 CALL_TIMEOUT_S: Final = 60.0
 POLL_S: Final = 2.0
+
+
+def python_version() -> str:
+    """Return the minor version of Python that runs this process, such as "3.14"."""
+    return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None:
@@ -240,6 +246,13 @@ def undrain(groups: list[str]) -> None:
         return ""
 
     wait(cancel, START_TIMEOUT_S)
+
+
+def compare_python(wanted: str) -> None:
+    """Exit with EXIT_OTHER_PYTHON unless the head runs this minor version of Python."""
+    if python_version() != wanted:
+        print(f"the head runs Python {python_version()}")
+        sys.exit(EXIT_OTHER_PYTHON)
 
 
 def secure(user: str, add: str, password_file: str, require_login: bool) -> None:

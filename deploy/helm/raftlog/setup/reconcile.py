@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from apis import POLL_S, Failed, Head, Kubernetes, Rejected, Unavailable, wait
-from on_head import EXIT_BROKER_LOST, EXIT_NO_BROKERS
+from on_head import EXIT_BROKER_LOST, EXIT_NO_BROKERS, EXIT_OTHER_PYTHON, python_version
 from ray_cluster import HEAD_GROUP, Pod, RayCluster, is_broker_group
 from release import Release, check_image, option
 from state import State
@@ -161,6 +161,11 @@ class Setup:
         version = self._head.ray_version() if is_head_ready else spec.get("rayVersion")
         if version != self._release.ray_version:
             return f"Ray changes from {version} to {self._release.ray_version}"
+
+        # Ray rejects a node with another minor version of Python. This Job runs in the new image.
+        python = python_version()
+        if is_head_ready and self._run("compare_python", expected_code=EXIT_OTHER_PYTHON, wanted=python):
+            return f"Python changes to {python}"
         return ""
 
     # -- pods ------------------------------------------------------------------------------------------------

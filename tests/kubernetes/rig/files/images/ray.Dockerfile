@@ -14,7 +14,7 @@ ENV RAY_USAGE_STATS_ENABLED=0 RAY_USAGE_STATS_REPORT_URL=http://127.0.0.1:9/ AWS
 RUN echo 'provider: {type: local}' > ray_bootstrap_config.yaml
 
 ARG RAY_VERSION
-# The pins are those of Ray's image (doc/source/ray-overview/pip_freeze_ray-py311-cpu.txt in Ray's repository), for the
+# The pins are those of Ray's image (python/deplocks/base_deps/ray_base_deps_py3.14.lock in Ray's repository), for the
 # packages that raftlog upgrades, and for those that depend on them.
 RUN pip install --no-cache-dir "ray[default,data,client]==$RAY_VERSION" \
-    boto3==1.29.7 botocore==1.32.7 urllib3==1.26.20 cryptography==44.0.3 pyOpenSSL==25.1.0 msal==1.34.0b1 PyJWT==2.12.1
+    boto3==1.29.7 botocore==1.32.7 urllib3==2.0.7 cryptography==44.0.3 pyOpenSSL==25.1.0 msal==1.34.0b1 PyJWT==2.12.1
