@@ -2,7 +2,7 @@
 #
 #     pip install boto3; ray get-auth-token --generate
 #     aws ssm get-parameter --region us-west-2 --query Parameter.Value --output text \
-#         --name /aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id  # goes below: ImageId
+#         --name /aws/service/canonical/ubuntu/server/26.04/stable/current/amd64/hvm/ebs-gp3/ami-id  # goes below: ImageId
 #     (umask 077; set -C; aws ec2 create-key-pair --region us-west-2 --key-name raftlog-key \
 #         --query KeyMaterial --output text > ~/.ssh/raftlog-key.pem)
 #     ray up deploy/aws.yaml
@@ -60,7 +60,7 @@ available_node_types:
     node_config: &instance
       InstanceType: m6i.xlarge
       KeyName: raftlog-key
-      ImageId: ami-XXXXXXXXXXXXXXXXX # Ubuntu 24.04 in your region; the Python of Ray's default image is too old
+      ImageId: ami-XXXXXXXXXXXXXXXXX # Ubuntu 26.04 in your region; the Python of Ray's default image is too old
       BlockDeviceMappings:
         - DeviceName: /dev/sda1
           Ebs: { VolumeSize: 64, VolumeType: gp3 }

@@ -1,4 +1,4 @@
-"""Downloads what the test hosts need: Debian's base system, a newer Python, and the wheels for their pip.
+"""Downloads Debian's base system, two releases of Python, and the wheels for the test hosts.
 
 Only this module uses the network. Deleting the cache folder while the hosts are off is always safe.
 """
@@ -16,16 +16,17 @@ from tests.kubernetes.rig.cache import RigError, creating, run
 ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "raftlog", "machines")
 WHEELS = CACHE / "wheels"
-NEWER_PYTHON = CACHE / "python"
-"""A later patch release of Debian's Python, for the test that updates Python."""
+_PYTHON_MINOR = (ROOT / ".python-version").read_text().strip()
+_PYTHON_PATCH = f"{_PYTHON_MINOR}.6"
+PYTHON_PREFIX = "/opt/python"
+"""Where the hosts have their Python. It comes from conda-forge, because Debian's own is too old."""
+NEWER_PYTHON = CACHE / f"python-after-{_PYTHON_PATCH}"
+"""A later patch release of the hosts' Python, for the test that updates Python."""
 OTHER_RAY = "2.60.0"
 """A second version of Ray, for the test that changes the version."""
 
-_PACKAGES = (
-    "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,python3-venv,git,netbase,"
-    "zsh,cron"
-)
-DEBIAN = CACHE / f"debian-{hashlib.sha256(_PACKAGES.encode()).hexdigest()[:8]}"
+_PACKAGES = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,git,netbase,zsh,cron"
+DEBIAN = CACHE / f"debian-{hashlib.sha256((_PACKAGES + _PYTHON_PATCH).encode()).hexdigest()[:8]}"
 DEBIAN_PACKAGE_OF = {"debootstrap": "debootstrap", "systemd-nspawn": "systemd-container", "ip": "iproute2"}
 
 
@@ -38,24 +39,32 @@ def prepare() -> None:
             "The test hosts need programs that are not installed. On Debian 12, run:\n"
             f"    apt-get install --no-install-recommends {' '.join(missing)}"
         )
+    if not shutil.which("micromamba"):
+        raise RigError("The test hosts need a Python from conda-forge, but `micromamba` is not in PATH.")
     CACHE.mkdir(parents=True, exist_ok=True)
     if not DEBIAN.exists():
         with creating(DEBIAN, "Debian's base system, for the test hosts") as draft:
             run("debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", draft)
+            _install_python(draft / PYTHON_PREFIX.lstrip("/"), f"python={_PYTHON_PATCH}")
+            (draft / "usr/local/bin/python3").symlink_to(f"{PYTHON_PREFIX}/bin/python3")
     if not NEWER_PYTHON.exists():
-        if not shutil.which("micromamba"):
-            raise RigError("The test hosts need a Python from conda-forge, but `micromamba` is not in PATH.")
         with creating(NEWER_PYTHON, "a newer Python, for the test hosts") as draft:
-            create = ["micromamba", "create", "--yes", "--quiet", "--prefix", draft, "-c", "conda-forge"]
-            run(*create, "--relocate-prefix", "/usr", "python>3.11.2,<3.12")
+            _install_python(draft, f"python>{_PYTHON_PATCH},{_PYTHON_MINOR}.*")
     constraints = ROOT / "constraints.txt"
     stamp = WHEELS / hashlib.sha256(constraints.read_bytes() + OTHER_RAY.encode()).hexdigest()
     if not stamp.exists():
         shutil.rmtree(WHEELS, ignore_errors=True)
         with creating(WHEELS, "the wheels, for the test hosts") as draft:
             download = [sys.executable, "-m", "pip", "download", "--dest", draft]
-            download += ["--python-version=3.11", "--only-binary=:all:"]
+            download += [f"--python-version={_PYTHON_MINOR}", "--only-binary=:all:"]
             project = f"{ROOT}[data,kafka,archive,deployments]"
             run(*download, "-c", constraints, project, "boto3", "hatchling", "setuptools")
             run(*download, "--no-deps", f"ray=={OTHER_RAY}")
             (draft / stamp.name).touch()
+
+
+def _install_python(folder: Path, requirement: str) -> None:
+    """Install a Python in ``folder``, which the hosts are going to see as ``PYTHON_PREFIX``."""
+    create = ["micromamba", "create", "--yes", "--quiet", "--prefix", folder, "-c", "conda-forge"]
+    # Without python-gil, micromamba may choose a free-threaded build, for which Ray has no wheel.
+    run(*create, "--relocate-prefix", PYTHON_PREFIX, requirement, "python-gil")

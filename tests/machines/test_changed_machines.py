@@ -3,6 +3,7 @@
 import pytest
 
 from tests.machines import hosts, traffic
+from tests.machines.downloads import PYTHON_PREFIX
 from tests.machines.hosts import LAPTOP, attempt, on
 from tests.machines.operator_steps import (
     HEAD,
@@ -74,8 +75,8 @@ def test_a_patch_update_of_python_locks_no_machine_out():
     before, version = brokers()[12]["pid"], on(12, "python --version")
     with event("a worker and the head get a newer Python, and reboot"):
         for host in (11, HEAD):
-            on(host, "sudo systemctl stop raftlog && sudo rm -r /usr/lib/python3.11 /usr/bin/python3.11")
-            on(host, "cd /srv/python && sudo cp -a --parents bin/python3.11 lib/python3.11 lib/*.so* /usr")
+            on(host, f"sudo systemctl stop raftlog && sudo rm -r {PYTHON_PREFIX}")
+            on(host, f"sudo cp -a /srv/python {PYTHON_PREFIX}")
             hosts.shut_down(host)
             hosts.boot(host)
             wait_for_output("raftlog health", "all is well", host=12)
