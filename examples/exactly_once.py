@@ -239,7 +239,7 @@ class Chaos:
             kinds = kinds or self._random.sample(self.ROUND, len(self.ROUND))
             try:
                 victim = self._kill(kinds[-1])
-            except (RaftlogError, ray.exceptions.RayError, ProcessLookupError):
+            except RaftlogError, ray.exceptions.RayError, ProcessLookupError:
                 continue  # the intended victim is already down
             if victim is not None:
                 self.killed[kinds.pop()] += 1

@@ -225,7 +225,7 @@ def compaction_value(name: str, value: Any) -> str | float | None:
 
     try:
         number = float(value) if kind == "DOUBLE" else int(str(value))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # NaN fails the range check, and then selects the right message below.
         number = math.nan
 

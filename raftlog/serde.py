@@ -31,7 +31,6 @@ Serializer: TypeAlias = Callable[[Any], bytes]
 Deserializer: TypeAlias = Callable[[bytes], Any]
 
 T = TypeVar("T")
-ModelT = TypeVar("ModelT", bound="BaseModel")
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +120,7 @@ string: Final[Serde[str]] = Serde(str.encode, _decode_text)
 """A serde for strings, encoded as UTF-8."""
 
 
-def pydantic(model: type[ModelT]) -> Serde[ModelT]:
+def pydantic[ModelT: BaseModel](model: type[ModelT]) -> Serde[ModelT]:
     """Return a serde that stores instances of a pydantic model as JSON.
 
     It writes what ``model_dump_json()`` returns, and reads each field by its alias or its name. It logs a
@@ -139,7 +138,7 @@ def pydantic(model: type[ModelT]) -> Serde[ModelT]:
     return Serde(serialize, partial(model.model_validate_json, by_name=True))
 
 
-def msgspec(kind: type[T]) -> Serde[T]:
+def msgspec[T](kind: type[T]) -> Serde[T]:
     """Return a JSON serde for a msgspec struct, a dataclass or any other type that msgspec supports.
     Deserialising checks the type.
     """

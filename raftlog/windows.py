@@ -169,7 +169,7 @@ def _zone_name(timezone: str | ZoneInfo | None) -> str | None:
         return None
     try:
         return ZoneInfo(timezone.key if isinstance(timezone, ZoneInfo) else timezone).key
-    except (ZoneInfoNotFoundError, ValueError, TypeError, OSError):
+    except ZoneInfoNotFoundError, ValueError, TypeError, OSError:
         raise ConfigError(
             f'timezone must be the name of a time zone, such as "Europe/Berlin", got {timezone!r}'
         ) from None

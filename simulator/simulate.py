@@ -215,7 +215,7 @@ def simulate(profiles: Sequence[Profile], report: Report, *, progress: bool = Tr
             outcomes = pool.map(_outcome, numbers, profiles)
         else:
             gc.set_threshold(*GC_THRESHOLD)
-            outcomes = map(_outcome, numbers, profiles)
+            outcomes = map(_outcome, numbers, profiles, strict=False)
         for number, (result, repeats) in enumerate(outcomes, 1):
             report.add(result)
             if not repeats:

@@ -16,13 +16,7 @@ jobs:
   test:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.14"]  # These are the oldest and the newest version that raftlog supports.
     env:
-      # The Makefile would otherwise prefer any Python 3.11 that the runner has.
-      PYTHON: python${{ matrix.python }}
       # Without this, the tests of earlier releases would be skipped if the history were incomplete.
       REQUIRE_RELEASES: "yes"
     steps:
@@ -31,6 +25,4 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/tools
-        with:
-          python: ${{ matrix.python }}
       - run: .ci/run

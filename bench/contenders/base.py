@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 REPLICAS: Final = 3
 UNCOUNTED: Final = 20
@@ -122,11 +122,8 @@ class System:
             time.sleep(0.02)
 
 
-SystemT = TypeVar("SystemT", bound=System)
-
-
 @contextmanager
-def running(system: SystemT) -> Iterator[SystemT]:
+def running[SystemT: System](system: SystemT) -> Iterator[SystemT]:
     """Run a system with temporary data for the duration of the block."""
     with tempfile.TemporaryDirectory(prefix="raftlog-bench-") as directory:
         try:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import uvloop
 from _report import find_program
@@ -24,8 +24,6 @@ from contenders.base import (
     free_ports,
     listens,
 )
-
-T = TypeVar("T")
 
 CREATE_TIMEOUT_S: Final = 30.0
 PENDING_MESSAGES: Final = 4000
@@ -91,7 +89,7 @@ class NatsServers(System):
             await jetstream.delete_stream("ready")
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a new uvloop loop."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         return runner.run(work)

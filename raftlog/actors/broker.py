@@ -350,7 +350,7 @@ async def _stop_with_node(broker: Broker, stop: Callable[[], Awaitable[None]]) -
     try:
         await stop()
         logger.info("broker %d has stopped cleanly, because its node is stopping", broker.broker_id)
-    except (RaftlogError, OSError):
+    except RaftlogError, OSError:
         logger.exception("broker %d did not stop cleanly", broker.broker_id)
     os._exit(0)
 

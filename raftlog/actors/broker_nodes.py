@@ -51,7 +51,7 @@ class BrokerNodes:
         for broker_id, (actor, _) in sorted(self._processes.running.items()):
             try:
                 launch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
-            except (RayError, TimeoutError):
+            except RayError, TimeoutError:
                 continue  # Skip a broker that has died or does not respond. The controller restarts it.
             if names := differing_settings(self._processes.spec.config, launch.config):
                 return [f"broker {broker_id} lacks the requested settings: {why_overridden(names)}"]

@@ -517,7 +517,7 @@ class RayBrokerProcesses:
         for actor, _ in list(self.running.values()):
             try:
                 return str(await asyncio.wait_for(actor.archive.remote(), PING_TIMEOUT_S))
-            except (RayError, TimeoutError):
+            except RayError, TimeoutError:
                 continue
         return ""
 

@@ -187,7 +187,7 @@ def _has_data(place: KnownDataDir) -> bool:
         try:
             if parse_identity(file.read_bytes()).cluster_id == place.cluster_id:
                 return True
-        except (OSError, DamagedData):
+        except OSError, DamagedData:
             return True  # the identity is unreadable, so assume that it belongs to this cluster
     return False
 

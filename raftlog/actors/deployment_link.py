@@ -54,7 +54,7 @@ class SupervisorLink:
         try:
             self._actor = self._actor or ray.get_actor(supervisor_name(self._cluster), namespace=NAMESPACE)
             instruction: Instruction = ray.get(self._actor.report.remote(report), timeout=_TIMEOUT_S)
-        except (ValueError, ray.exceptions.RayError):  # ValueError means that no actor has this name
+        except ValueError, ray.exceptions.RayError:  # ValueError means that no actor has this name
             self._actor = None
             return None
         return instruction
@@ -77,7 +77,7 @@ class SupervisorLink:
             instruction: Instruction | None = msgspec.json.decode(
                 self._relay.stdout.readline(), type=Instruction | None
             )
-        except (OSError, msgspec.DecodeError):  # the relay has died, and its error is in the job's output
+        except OSError, msgspec.DecodeError:  # the relay has died, and its error is in the job's output
             self._close_relay()
             return None
         return instruction

@@ -119,7 +119,7 @@ def _broker_folders(data_dir: str) -> Iterator[tuple[Path, Identity]]:
             continue
         try:
             identity = parse_identity((path / IDENTITY_PATH).read_bytes())
-        except (OSError, RaftlogError):
+        except OSError, RaftlogError:
             # Without a readable identity file, it is unknown which cluster owns the folder, so skip it.
             continue
 

@@ -110,7 +110,7 @@ class JobOutput:
             response: tuple[int, bytes, int] | None = ray.get(
                 task.remote(self._job_id, self._position, self._lines), timeout=_TIMEOUT_S
             )
-        except (ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError):
+        except ray.exceptions.TaskUnschedulableError, ray.exceptions.NodeDiedError:
             raise RaftlogError(f"{subject} is lost, because its node has left the Ray cluster") from None
         except ray.exceptions.RayError as error:
             raise RaftlogError(f"cannot read {subject} on node {self._node_id}: {error}") from error

@@ -12,7 +12,7 @@ import time
 import uuid
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import ray
@@ -62,7 +62,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("raftlog.actors")
 
-T = TypeVar("T")
 
 START_TIMEOUT_S: Final = 120.0
 _STOP_TIMEOUT_S: Final = 3600.0
@@ -274,7 +273,7 @@ def _status_of(actor: Actor, timeout: float) -> StartStatus:
     return StartStatus.decode(call_actor(actor, "spec", timeout=timeout))
 
 
-def retry_if_actor_dies(attempt: Callable[[], T]) -> T:
+def retry_if_actor_dies[T](attempt: Callable[[], T]) -> T:
     """Call ``attempt``, and retry if the metadata actor dies. A concurrent ``raftlog.start`` can kill and
     replace that actor.
     """
@@ -471,14 +470,14 @@ def _describe_current_wait(actor: Actor) -> str:
     """
     try:
         return _status_of(actor, _CALL_TIMEOUT_S).waits_for
-    except (RayError, NotRunning):
+    except RayError, NotRunning:
         return ""
 
 
 def _is_watching_archive(actor: Actor) -> bool:
     try:
         return _status_of(actor, _CALL_TIMEOUT_S).is_watching_archive
-    except (RayError, NotRunning):
+    except RayError, NotRunning:
         return False
 
 
@@ -585,7 +584,7 @@ def check_stopped(name: str) -> None:
         attach_or_start_ray()
     try:
         call_actor(metadata_actor(name), "bootstrap", timeout=_CALL_TIMEOUT_S)
-    except (RaftlogError, GetTimeoutError, ActorDiedError):
+    except RaftlogError, GetTimeoutError, ActorDiedError:
         return
     raise AlreadyRunning(f"cannot restore cluster {name!r} while it is running", hint="shut it down first")
 
@@ -625,7 +624,7 @@ def wait_until_name_is_free(name: str) -> None:
     while time.monotonic() < deadline:
         try:
             ray.get_actor(metadata_name(name), namespace=NAMESPACE)
-        except (ValueError, RayError):
+        except ValueError, RayError:
             return
         time.sleep(_POLL_S)
     logger.warning("the killed metadata actor of cluster %r is still registered with Ray", name)

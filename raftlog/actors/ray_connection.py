@@ -151,7 +151,7 @@ def _wait_for_recorded_ray_address() -> str | None:
 
         local_addresses: Collection[str] = find_gcs_addresses()
         recorded: str | None = find_bootstrap_address(None)
-    except (ImportError, TypeError):  # Ray has no public API for this; without it, ray.init may take long
+    except ImportError, TypeError:  # Ray has no public API for this; without it, ray.init may take long
         return None
 
     if len(local_addresses) == 1:

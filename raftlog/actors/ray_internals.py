@@ -25,7 +25,7 @@ def has_never_started(actor: Any) -> bool:
     describe = ray_private("state", "actors")
     try:
         state = describe(actor._actor_id.hex())["State"]
-    except (AttributeError, KeyError, TypeError, ray.exceptions.RayError, ray.exceptions.RaySystemError):
+    except AttributeError, KeyError, TypeError, ray.exceptions.RayError, ray.exceptions.RaySystemError:
         return False
     return state in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")
 
@@ -55,7 +55,7 @@ def current_retry() -> TaskRetry | None:
             actor_id = ray.get_runtime_context().get_actor_id()
             return TaskRetry(actor_id, actor_id, 0) if actor_id and was_actor_restarted() else None
     # If Ray has changed its private API, or its GCS does not respond, that only costs a warning.
-    except (AttributeError, TypeError, ray.exceptions.RayError):
+    except AttributeError, TypeError, ray.exceptions.RayError:
         pass
     return None
 

@@ -453,7 +453,7 @@ def _read_job_table() -> list[Any] | None:
         get_values = gcs.internal_kv_multi_get
         decode = JobInfo.from_json
         prefix = JobInfoStorageClient.JOB_DATA_KEY_PREFIX.encode()
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return None
     if (namespace := ray_private("ray_constants", "KV_NAMESPACE_JOB")) is None:
         return None

@@ -244,7 +244,7 @@ class RollingRestart:
         try:
             actor = launch.broker_actor(self._name, broker_id)
             config = launch.call_actor(actor, "launch", timeout=CALL_TIMEOUT_S).config
-        except (NotRunning, RayError):
+        except NotRunning, RayError:
             return None
         return differing_settings(spec.config, config)
 

@@ -191,7 +191,7 @@ class KeptCuts:
             try:
                 self._add(await read_cut(self._bucket, cut_name(number)), None)
             # If the cut is not found, the next listing shows whether another leader has just removed it.
-            except (DamagedData, FileNotFoundError):
+            except DamagedData, FileNotFoundError:
                 now_s = asyncio.get_running_loop().time()
                 if now_s - self._unreadable_since_s.setdefault(number, now_s) < KEPT_MS / 1000:
                     return

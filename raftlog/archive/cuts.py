@@ -278,7 +278,7 @@ async def newest_readable_cut(bucket: Bucket, cluster_id: str, seen_cut_number: 
     for name in reversed(names):
         try:
             cut = await read_cut(bucket, name)
-        except (DamagedData, FileNotFoundError):
+        except DamagedData, FileNotFoundError:
             continue
         if name == names[-1]:
             return cut

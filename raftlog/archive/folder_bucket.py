@@ -95,7 +95,7 @@ class FolderBucket:
             return await asyncio.get_running_loop().run_in_executor(
                 self._threads, partial(self._call_with_folder_check, work, *arguments)
             )
-        except (FileNotFoundError, FileExistsError, RaftlogError):
+        except FileNotFoundError, FileExistsError, RaftlogError:
             raise
         except OSError as error:
             if isinstance(error, _PERMANENT_ERRORS) or error.errno == errno.EROFS:

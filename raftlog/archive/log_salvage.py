@@ -54,7 +54,7 @@ async def read_spare(bucket: Bucket) -> SpareMetadata | None:
     """
     try:
         return decode_checked_as(SpareMetadata, _SPARE_MAGIC, _VERSION, await bucket.read(SPARE), SPARE)
-    except (FileNotFoundError, DamagedData):
+    except FileNotFoundError, DamagedData:
         return None
 
 

@@ -15,11 +15,8 @@ service account.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import os
-import sys
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -71,7 +68,6 @@ _CONFLICT_BACKOFFS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 name.
 """
 _PROBE_TIMEOUT_S: Final = 10.0
-_EXIT_WAIT_S: Final = 1.0
 
 
 class ObjectStoreBucket:
@@ -292,7 +288,7 @@ class ObjectStoreBucket:
         """
         try:
             yield
-        except (RaftlogError, expected):
+        except RaftlogError, expected:
             raise
         except Exception as error:  # BaseError is not enough: a panic in obstore does not derive from it.
             raise translate_error(self._url, name, error) from error
@@ -338,16 +334,3 @@ def _as_immutable(data: Buffer) -> Buffer:
     """
     is_final = isinstance(data, bytes) or (isinstance(data, memoryview) and data.readonly)
     return data if is_final else bytes(data)
-
-
-@atexit.register
-def _wait_for_library_threads() -> None:
-    """Wait until obstore's threads have stopped running Python code.
-
-    Before Python 3.14, the process aborts if the interpreter exits while such a thread is still delivering
-    the result of the last request.
-    """
-    python_threads = {thread.ident for thread in threading.enumerate()}
-    deadline = time.monotonic() + _EXIT_WAIT_S
-    while sys._current_frames().keys() - python_threads and time.monotonic() < deadline:
-        time.sleep(0.001)

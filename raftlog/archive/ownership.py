@@ -342,7 +342,7 @@ async def count_restores(bucket: Bucket, cut: Cut, cluster_id: str) -> int:
             cut = await read_cut(bucket, cut_name(cut.number - 1))
         # Stop at a missing or damaged cut (cluster snapshot). No restore is overlooked: a cut that records a
         # takeover is never removed, and ``Cut.gaps`` already counts each damaged cut as a possible restore.
-        except (FileNotFoundError, DamagedData):
+        except FileNotFoundError, DamagedData:
             break
     return len(begun)
 

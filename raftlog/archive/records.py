@@ -49,7 +49,7 @@ class Batch(NamedTuple):
 
 async def read_batches(
     bucket: Bucket, partition: ArchivedPartition, start: int = 0, end: int | None = None
-) -> AsyncGenerator[Batch, None]:
+) -> AsyncGenerator[Batch]:
     """Yield the batches of committed records from offset ``start`` to offset ``end``.
 
     The last batch may contain records beyond ``end``.

@@ -66,7 +66,7 @@ async def start_broker(
             RequestDispatcher,
         )
         await broker.begin()
-    except (Exception, asyncio.CancelledError):
+    except Exception, asyncio.CancelledError:
         await store.close()
         raise
 

@@ -268,7 +268,7 @@ def _consume_in_group(
         try:
             chunks = _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read()
             output.print_all(chunks, commit)
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             # The signal may have arrived in the middle of a write. Commit the last records only if they were
             # written completely.
             is_write_interrupted = bool(output.last) and not output.has_written_last

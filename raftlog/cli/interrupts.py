@@ -72,7 +72,7 @@ def warn_if_interrupted(describe_loss: Callable[[], str]) -> Iterator[None]:
     _pending_warnings[describe_loss] = None
     try:
         yield
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         _print_warning(describe_loss)
         raise
     finally:

@@ -101,7 +101,7 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
 
     try:
         decoded = msgspec.json.decode(text)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise _invalid_record_error(number, error) from None
     if not isinstance(decoded, dict):
         raise _invalid_record_error(number, error)
@@ -203,7 +203,7 @@ def partitions_needed(stream: BinaryIO) -> int:
     try:
         for _, text in _objects(TextLines(stream, universal_newlines=True)):
             needed = max(needed, (decoder.decode(text).partition or 0) + 1)
-    except (BadLine, msgspec.DecodeError, UnicodeDecodeError):
+    except BadLine, msgspec.DecodeError, UnicodeDecodeError:
         pass
     finally:
         stream.seek(begin)

@@ -308,7 +308,7 @@ def find_archive(ctx: typer.Context, cluster: str, url: str | None) -> Bucket:
                 next((broker.archive for broker in brokers if broker.archive), "")
                 or log.describe_points().archive
             )
-    except (NotRunning, ConnectionLost, RequestTimeout, DataDirError):
+    except NotRunning, ConnectionLost, RequestTimeout, DataDirError:
         # The cluster is not running, so take the URL from the options that its nodes have recorded.
         return open_cluster_folder(archive_of(session(ctx).last_options(cluster)), cluster)
 

@@ -67,7 +67,7 @@ class Upload:
                 _warn_of_other_partition_count(
                     self._log, self._destination.topic, self._sampled_key_partitions
                 )
-        except (KeyboardInterrupt, SystemExit):
+        except KeyboardInterrupt, SystemExit:
             # ``describe_interruption`` reports whether the signal arrived inside ``send``.
             self._was_sending = progress.is_sending
             progress.is_sending = False

@@ -231,7 +231,7 @@ def revive(
         try:
             outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
             summary = retry_summary(outcomes, topic)
-        except (NeedsUpgrade, IncompatibleVersion):
+        except NeedsUpgrade, IncompatibleVersion:
             outcomes = []
             count = _revive_without_queues(log, topic, dead_letters)
             summary = f"{count} dead letters were put back into {topic}"

@@ -145,9 +145,9 @@ def _stored_brokers(cluster: str) -> dict[int, Identity | None]:
 
         try:
             identity = parse_identity((folder / IDENTITY_PATH).read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             continue
-        except (OSError, DamagedData, IncompatibleVersion):
+        except OSError, DamagedData, IncompatibleVersion:
             identities[int(number)] = None
         else:
             if identity.cluster_name == cluster:

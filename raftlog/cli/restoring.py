@@ -7,7 +7,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import typer
 
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.restoring.results import RestoredTopic, RewoundGroup
 
-T = TypeVar("T")
 _PROGRESS_S: Final = 3.0
 _LOOKUP_S: Final = 5.0
 _NO_ARCHIVE: Final = "The records cannot be restored, because the cluster has no archive."
@@ -154,7 +153,7 @@ def is_at_terminal() -> bool:
     return sys.stdin.isatty() and sys.stderr.isatty()
 
 
-def with_restore_point(change: Callable[..., T], *, asks: bool) -> T:
+def with_restore_point[T](change: Callable[..., T], *, asks: bool) -> T:
     """Call the destructive operation ``change``, which first takes a restore point so that it can be undone.
 
     If no restore point can be taken, ask the user whether to continue. If ``asks`` is False, only warn.

@@ -557,6 +557,6 @@ def is_stdout_pipe_closed() -> bool:
         poll = select.poll()
         poll.register(stdout().fileno(), 0)
     # stdout has no file descriptor, as when a test captures it.
-    except (io.UnsupportedOperation, OSError, ValueError):
+    except io.UnsupportedOperation, OSError, ValueError:
         return False
     return any(event & select.POLLERR for _, event in poll.poll(0))

@@ -139,7 +139,7 @@ imported under their original paths inside these packages.
 T = TypeVar("T", bound=Callable[..., object])
 
 
-def pickled_under_original_path(target: T) -> T:
+def pickled_under_original_path[T: Callable[..., object]](target: T) -> T:
     """Make a class or function pickle under the original path of its module.
 
     The module must call :func:`register_original_path` as its last statement.

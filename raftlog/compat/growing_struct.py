@@ -6,11 +6,9 @@ import dataclasses
 import operator
 import pickle
 from collections.abc import Callable
-from typing import Any, ClassVar, Self, TypeVar, cast
+from typing import Any, ClassVar, Self, cast
 
 import msgspec
-
-S = TypeVar("S", bound=msgspec.Struct)
 
 
 class GrowingStruct(msgspec.Struct, frozen=True):
@@ -52,7 +50,7 @@ class GrowingStruct(msgspec.Struct, frozen=True):
         return msgspec.structs.replace(struct, **known)
 
 
-def all_or_nothing(struct: S) -> S:
+def all_or_nothing[S: msgspec.Struct](struct: S) -> S:
     """Wrap ``struct`` for pickling, so that a release that lacks one of its fields fails to unpickle it
     instead of silently dropping that field. Fields at the end that have their default value are left out, so
     that a release without them can still unpickle the struct.

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from aiohttp import web
 
 from raftlog.errors import ConfigError
-
-Row = TypeVar("Row")
 
 DEFAULT_PAGE_SIZE: Final = 50
 ROWS_MAX: Final = 1000
@@ -20,7 +18,7 @@ _DIGITS_MAX: Final = len(str(OFFSET_MAX))
 _ERROR_TEXT_MAX: Final = 40
 
 
-def paginate(
+def paginate[Row](
     request: web.Request,
     rows: Iterable[Row],
     search_text: Callable[[Row], str],
@@ -62,7 +60,7 @@ def paginate(
     }
 
 
-def _sorted_rows(rows: list[Row], sort: str, sorts: Mapping[str, Callable[[Row], Any]]) -> list[Row]:
+def _sorted_rows[Row](rows: list[Row], sort: str, sorts: Mapping[str, Callable[[Row], Any]]) -> list[Row]:
     """Sort the rows as the query parameter ``sort`` says. Rows whose key is None come last."""
     sort_key = sorts.get(sort.removeprefix("-"))
     if sort_key is None:

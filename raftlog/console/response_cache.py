@@ -45,5 +45,5 @@ class ResponseCache:
         self._entries.clear()
 
 
-async def _call(fetch: Callable[[], Awaitable[T]]) -> T:
+async def _call[T](fetch: Callable[[], Awaitable[T]]) -> T:
     return await fetch()

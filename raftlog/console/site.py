@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from aiohttp import web
@@ -70,8 +70,6 @@ class Site:
         return sample
 
 
-BodyT = TypeVar("BodyT", bound=msgspec.Struct)
-
 SITE: Final = web.AppKey("site", Site)
 PLAN_PATH_PREFIX: Final = "/api/plan/"
 """The URL prefix of action previews. POST requests under it change nothing, so they need no ``--write``."""
@@ -82,7 +80,7 @@ def json_response(value: Any, status: int = 200) -> web.Response:
     return web.Response(body=msgspec.json.encode(value), status=status, content_type="application/json")
 
 
-async def decode_body(request: web.Request, kind: type[BodyT]) -> BodyT:
+async def decode_body[BodyT: msgspec.Struct](request: web.Request, kind: type[BodyT]) -> BodyT:
     """Decode the JSON body of the request as the struct type ``kind``.
 
     Raises:

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 import msgspec
 from aiohttp import web
@@ -25,7 +25,6 @@ routes = web.RouteTableDef()
 LIST_PREVIEW_BYTES: Final = 400
 """In the lists of tasks and dead letters, each key and value is truncated to this many bytes."""
 TIMEOUT_S: Final = 30.0
-T = TypeVar("T")
 
 
 @routes.get("/api/tasks")
@@ -77,7 +76,7 @@ async def dead_letter(request: web.Request) -> web.Response:
     return json_response(_details(await _with_timeout(lookup)))
 
 
-async def _with_timeout(lookup: Awaitable[T]) -> T:
+async def _with_timeout[T](lookup: Awaitable[T]) -> T:
     """Await a lookup, and raise RequestTimeout if it takes longer than ``TIMEOUT_S``.
 
     Finding a few tasks among millions is slow, and the lookup would otherwise continue after the page is

@@ -250,7 +250,7 @@ class Observer:
             async with asyncio.timeout(REPORT_TIMEOUT_S if is_reachable else _AWAY_TIMEOUT_S):
                 connection = await self._client.connections.to(broker_id)
                 response, _ = await self._client.call(connection, request, timeout=REPORT_TIMEOUT_S)
-        except (RaftlogError, TimeoutError):
+        except RaftlogError, TimeoutError:
             return None  # the broker is down or slow, or only this controller cannot reach it
         return response
 

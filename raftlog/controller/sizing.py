@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from math import ceil
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 USUAL_NODES: Final = 30
 """The number of Ray nodes up to which every node gets a broker. Further nodes get one only if data or load
@@ -66,9 +66,6 @@ class CandidateNode(Protocol):
         """The node's worker group in Ray's autoscaler, or None if no autoscaler manages the node."""
 
 
-S = TypeVar("S", bound=CandidateNode)
-
-
 @dataclass(frozen=True, slots=True)
 class Load:
     """The disk and CPU usage of a broker."""
@@ -82,7 +79,9 @@ class Load:
     """The size so far of the replicas that are being copied to the broker, or None if it is not reported."""
 
 
-def eligible_nodes(nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0) -> list[S]:
+def eligible_nodes[S: CandidateNode](
+    nodes: Iterable[S], occupied: Container[str] = (), *, at_least: int = 0
+) -> list[S]:
     """Return the nodes that may run brokers, leaving out those that the autoscaler added temporarily.
 
     A node is eligible in any of these cases:

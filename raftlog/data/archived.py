@@ -16,7 +16,7 @@ from functools import lru_cache
 from math import inf
 from random import Random
 from time import monotonic
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from raftlog.api.extension import Backoff, io_thread, retry
 from raftlog.archive.bucket import Bucket, missing_object_error
@@ -35,8 +35,6 @@ from raftlog.errors import (
 )
 from raftlog.record.frame import Buffer
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
-
-T = TypeVar("T")
 
 logger = logging.getLogger("raftlog.data")
 
@@ -238,7 +236,7 @@ def _read_volumes(span: Span, patience_s: float) -> Iterator[Frames]:
     )
 
 
-def _prefetch(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
+def _prefetch[T](coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
     """Yield the results of the coroutines in order, running the next few on the I/O thread in the
     meantime.
     """
@@ -256,7 +254,7 @@ def _prefetch(coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
             future.cancel()
 
 
-def _pop_first_result(pending: deque[Future[T]]) -> T:
+def _pop_first_result[T](pending: deque[Future[T]]) -> T:
     result = pending[0].result()
     pending.popleft()
     return result

@@ -280,7 +280,7 @@ def _as_numpy(tensor: Any) -> Any:
         return tensor
     try:
         return np.asarray(tensor)
-    except (TypeError, RuntimeError):
+    except TypeError, RuntimeError:
         # The tensor is on a GPU, has a gradient, or has a type that NumPy lacks.
         return json_values.to_plain(tensor)
 

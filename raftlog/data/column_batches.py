@@ -174,7 +174,7 @@ class DecodedBatch:
             cells = (cell.as_py() for cell in column)
         else:
             cells = column
-        return map(unchanged.is_same_cell, cells, (self._inputs[name][at] for at in owners))
+        return map(unchanged.is_same_cell, cells, (self._inputs[name][at] for at in owners), strict=False)
 
     def has_replaced_only(self, name: str, own: Mapping[str, Any]) -> bool:
         """Return whether ``name`` is the only one of these returned columns that is not the given array."""

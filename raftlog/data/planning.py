@@ -140,7 +140,7 @@ async def _resolve_and_split_at_gaps(
         return await split_at_gaps(span, read)
 
     spans = await resolve(finder, views, start, end, committed=committed, read_ends=ends)
-    parts = await asyncio.gather(*map(split, spans, views))
+    parts = await asyncio.gather(*map(split, spans, views, strict=False))
     return [part for span_parts in parts for part in span_parts]
 
 

@@ -87,5 +87,5 @@ def _is_same(one: pa.Array, other: pa.Array) -> bool:
         return True
     try:
         return repr(one.to_pylist()) == repr(other.to_pylist())
-    except (ValueError, OverflowError):  # Python's classes cannot hold every time.
+    except ValueError, OverflowError:  # Python's classes cannot hold every time.
         return False

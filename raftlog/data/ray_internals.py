@@ -240,7 +240,7 @@ def _share_usage_actor_class() -> None:
     try:
         collector: Any = import_module("ray.data._internal.usage.collector")
         create_actor = collector.get_or_create_usage_collection_actor
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return  # Older releases of Ray have no actor for usage statistics.
     collector.get_or_create_usage_collection_actor = partial(
         _find_actor, "DataUsageCollectionActor", create_actor

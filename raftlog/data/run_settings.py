@@ -22,15 +22,13 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import ray
 
 from raftlog.data.block_watch import WATCH_KEY, BlockWatch, attempts_disagree, check_saw_tasks, watches_of
 from raftlog.data.ray_internals import materialized_task_ids
 from raftlog.errors import RaftlogError, TransactionAborted
-
-T = TypeVar("T")
 
 logger = logging.getLogger("raftlog.data")
 
@@ -60,7 +58,7 @@ def protect_read(context: Any, *, has_group: bool) -> None:
         context.set_config(WATCH_KEY, BlockWatch())
 
 
-def run_exactly_once(
+def run_exactly_once[T](
     ds: ray.data.Dataset, run: Callable[[], T], has_output: Callable[[T], bool], *, in_order: bool = False
 ) -> T:
     """Call ``run``, which runs ``ds`` and commits nothing, until a run has passed on each row once. Return

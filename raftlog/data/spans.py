@@ -197,7 +197,7 @@ class Ends(Protocol[P]):
     async def wait_for_committed(self, views: Sequence[P], /) -> dict[P, int]: ...
 
 
-async def resolve(
+async def resolve[P: Place](
     finder: Finder[P],
     views: Sequence[P],
     start: Where,
@@ -268,7 +268,7 @@ def _follows_log_end(end: Where) -> bool:
     return end == "latest" or isinstance(end, datetime)
 
 
-def _span_of(view: P, start: int, end: int, *, allows_empty: bool) -> Span:
+def _span_of[P: Place](view: P, start: int, end: int, *, allows_empty: bool) -> Span:
     """Return a partition's span. An end before the start gives an empty span, or else raises ConfigError."""
     if end < start and not allows_empty:
         raise ConfigError(f"cannot read {view}: start offset {start} is above end offset {end}")
@@ -305,7 +305,7 @@ def _check_partitions(views: Sequence[Place], *wheres: Where) -> None:
                     )
 
 
-async def _find_offsets(
+async def _find_offsets[P: Place](
     finder: Finder[P],
     views: Sequence[P],
     positions: Sequence[Where],
@@ -336,7 +336,7 @@ async def _find_offsets(
     return offsets
 
 
-async def _find_offsets_of_times(
+async def _find_offsets_of_times[P: Place](
     finder: Finder[P], views: Sequence[P], positions: Sequence[Where]
 ) -> dict[P, int]:
     """Look up the offsets of the partitions whose position is a time. Equal times share a lookup."""

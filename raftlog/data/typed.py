@@ -479,7 +479,7 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
     if shape is None:
         try:  # Ray stores lists of structs as pickled Python objects.
             return pa.array(array.to_pylist())
-        except (pa.ArrowException, TypeError, ValueError):
+        except pa.ArrowException, TypeError, ValueError:
             raise InvalidRecord(
                 f"column {name!r} has type {array.type}, which cannot be encoded; convert its objects to "
                 f"numbers, strings, lists or dicts, or if it comes from the input, {USE_PYARROW_HINT}"

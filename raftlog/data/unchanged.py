@@ -32,7 +32,7 @@ def fields_of(value: bytes | None) -> dict[str, msgspec.Raw]:
     """Return the JSON text of each field of a record's value, which the schema has accepted."""
     try:
         return {} if value is None else _split(value)
-    except (msgspec.DecodeError, UnicodeError):  # The value has a byte-order mark, a bare NaN or a surrogate.
+    except msgspec.DecodeError, UnicodeError:  # The value has a byte-order mark, a bare NaN or a surrogate.
         fields = load(value or b"")
     quoted = json.loads(json.dumps(fields), parse_constant=str)  # Columns write NaN as a string.
     return {name: msgspec.Raw(json.dumps(field).encode()) for name, field in quoted.items()}
@@ -125,7 +125,7 @@ def is_same_cell(one: Any, other: Any) -> bool:
     try:
         one_packed = msgspec.msgpack.encode(one, enc_hook=json_values.to_plain)
         other_packed = msgspec.msgpack.encode(other, enc_hook=json_values.to_plain)
-    except (TypeError, ValueError, OverflowError, RecursionError):  # No input cell is like that.
+    except TypeError, ValueError, OverflowError, RecursionError:  # No input cell is like that.
         return False
     return one_packed == other_packed
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -25,15 +25,13 @@ from raftlog.net.rpc import (
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.metadata_commands import Command
 
-R = TypeVar("R", bound=Struct)
-
 CHANGE_TIMEOUT_S: Final = 30.0
 """The maximum time that a metadata change may take, even if the client allows more."""
 _LEADERS_TIMEOUT_S: Final = 5.0
 _RETRY_S: Final = 0.05
 
 
-async def change_metadata(
+async def change_metadata[R: Struct](
     session: Session,
     request: Request[R],
     timeout: float,

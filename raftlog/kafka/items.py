@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from kio.schema.errors import ErrorCode
 
@@ -16,7 +16,6 @@ from raftlog.kafka.errors import error_code
 
 _CONCURRENCY_MAX: Final = 100
 
-N = TypeVar("N", bound=Hashable)
 
 Row: TypeAlias = dict[str, Any]
 """The fields of a response entry for one item of the request."""
@@ -55,7 +54,9 @@ async def serve_each(
     return list(await asyncio.gather(*map(row, distinct_items)))
 
 
-async def serve_distinct(names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]) -> list[Row]:
+async def serve_distinct[N: Hashable](
+    names: Iterable[N], serve: Callable[[N], Coroutine[Any, Any, Row]]
+) -> list[Row]:
     """Return one response entry per distinct name, serving the names with bounded concurrency.
 
     Duplicates are dropped to prevent amplification: a name takes three bytes, but its entry may take

@@ -76,7 +76,7 @@ def check_lengths(step: Step, request: memoryview) -> memoryview:
     unknown = UnknownTags()
     try:
         is_valid = step(request, 0, end, unknown) <= end
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         is_valid = False
     if not is_valid:
         raise ProtocolError("cannot parse the request: a length is invalid, or the request is truncated")

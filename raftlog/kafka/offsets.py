@@ -107,7 +107,7 @@ async def _answer_partitions(
         name = topic.name if hasattr(topic, "name") else topic.topic
         return name, rows
 
-    return await asyncio.gather(*map(answer_topic, request.topics, refusals))
+    return await asyncio.gather(*map(answer_topic, request.topics, refusals, strict=False))
 
 
 async def _find_offset(

@@ -196,7 +196,7 @@ def decode_produce(version: int, body: memoryview) -> ProduceRequest:
             at = skip_tags({}, body, at, len(body), tags) if body[at] else at + 1
         if at > len(body):
             raise IndexError
-    except (IndexError, struct.error):
+    except IndexError, struct.error:
         raise ProtocolError(
             "cannot parse the request: a length is invalid, or the request is truncated"
         ) from None

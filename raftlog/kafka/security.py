@@ -10,7 +10,7 @@ import struct
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kio.schema.errors import ErrorCode
 
@@ -38,9 +38,6 @@ from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier, verifier_of
 from raftlog.security.users import Verifier
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
-
-E = TypeVar("E", bound=IntEnum)
-T = TypeVar("T")
 
 _ANY: Final = 1
 _MATCH: Final = 2
@@ -214,7 +211,7 @@ async def _write_removed(writer: _AclWriter, results: Sequence[Row | list[Acl]])
     return b"".join(parts)
 
 
-async def _iterate_cooperatively(items: Iterable[T]) -> AsyncIterator[T]:
+async def _iterate_cooperatively[T](items: Iterable[T]) -> AsyncIterator[T]:
     for number, item in enumerate(items, 1):
         yield item
         if number % _ITEMS_PER_YIELD == 0:
@@ -252,7 +249,7 @@ def _parse_acl(creation: Any) -> Acl:
     )
 
 
-def _value(kind: type[E], number: int, what: str) -> E:
+def _value[E: IntEnum](kind: type[E], number: int, what: str) -> E:
     try:
         return kind(number)
     except ValueError:

@@ -285,4 +285,6 @@ async def delete_records(session: Session, request: Any) -> Any:
         return {"name": topic.name, "partitions": await deleted}
 
     refusals = topic_denials(session, Operation.DELETE, request.topics)
-    return response_to(request, topics=await asyncio.gather(*map(row, request.topics, refusals)))
+    return response_to(
+        request, topics=await asyncio.gather(*map(row, request.topics, refusals, strict=False))
+    )

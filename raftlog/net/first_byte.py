@@ -87,7 +87,7 @@ class FirstByteListener:
         for _ in range(_ACCEPTS_AT_ONCE):
             try:
                 accepted, _ = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 logger.warning("cannot accept connections now: %s", error)
@@ -107,7 +107,7 @@ class FirstByteListener:
         """
         try:
             first_byte = accepted.recv(1, socket.MSG_PEEK)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             if accepted not in self._sockets_awaiting_first_byte:
                 self._wait_for_first_byte(accepted)
             return

@@ -131,7 +131,7 @@ def encode_error(error: RaftlogError) -> WireError:
     name, message, details = to_wire(error)
     try:
         _encoder.encode(details)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         details = {key: str(value) for key, value in details.items()}
     return WireError(name, message, details)
 

@@ -53,7 +53,7 @@ def is_reachable(transport: asyncio.BaseTransport) -> bool:
             socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK_FIELD_OFFSET + _LAST_ACK_FIELD.size
         )
         (silent_ms,) = _LAST_ACK_FIELD.unpack_from(info, _LAST_ACK_FIELD_OFFSET)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
     # A live machine acknowledges a probe in every interval. Allow a second interval for delays.
     return bool(silent_ms < 2 * _PROBE_S * 1000)

@@ -41,7 +41,7 @@ def fingerprint(value: Any) -> object:
     """
     try:
         return _encode(value)
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+    except TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError:
         return object()
 
 

@@ -94,7 +94,7 @@ class AioWork:
                 is_at_end = await self._wait_for_stop(until)
                 # ``cut_off`` is the number of tasks that did not finish within the stop timeout.
                 cut_off = await self._stop(self._stop_timeout, FLUSH_GRACE_S)
-            except (asyncio.CancelledError, KeyboardInterrupt):
+            except asyncio.CancelledError, KeyboardInterrupt:
                 # After an interruption, release the running tasks at once, and only briefly wait for the
                 # commits.
                 with suppress(RaftlogError):

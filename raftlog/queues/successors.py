@@ -56,7 +56,7 @@ class SuccessorLinks:
 
         try:
             lookups = [await self._lookup_for(letter) for letter in letters]
-            await asyncio.gather(*map(prepare_one, letters, lookups))
+            await asyncio.gather(*map(prepare_one, letters, lookups, strict=False))
         except PermissionDenied as error:
             self.deny(error)
         return {} if self._is_denied else links

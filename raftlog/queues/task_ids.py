@@ -113,6 +113,6 @@ class TaskIds:
                     # The flag is in the low byte of the big-endian attributes.
                     as_sent[ATTRIBUTES_AT + 1] &= ~TIMESTAMP_TYPE
                     records += decode_batch(as_sent, view.topic, view.index, check=False)
-        except (OffsetOutOfRange, CorruptBatch):
+        except OffsetOutOfRange, CorruptBatch:
             return []
         return [record for record in records if offset <= record.offset < offset + _READ_AHEAD_RECORDS]

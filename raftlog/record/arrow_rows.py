@@ -345,7 +345,7 @@ def as_column(given: Any, what: str) -> pa.LargeBinaryArray:
 def _list_to_column(items: Sequence[Any], what: str) -> pa.LargeBinaryArray:
     try:
         return pa.array(items, BINARY_TYPE)
-    except (pa.ArrowInvalid, pa.ArrowTypeError, UnicodeError):
+    except pa.ArrowInvalid, pa.ArrowTypeError, UnicodeError:
         # Some items are neither bytes nor strings, so convert them one by one.
         encode = encode_key if what == "key" else encode_value
         return pa.array([None if item is None else encode(item) for item in items], BINARY_TYPE)

@@ -19,14 +19,13 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterator
 from enum import IntEnum
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from crc32c import crc32c
 
 from raftlog.errors import CorruptFrame
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
-T = TypeVar("T")
 
 _HEADER = struct.Struct(">IIIBBQQQ")
 _LENGTH_CRC = struct.Struct(">II")
@@ -182,7 +181,7 @@ def iter_frames(buffer: Buffer, *, check: bool = True) -> Iterator[tuple[FrameHe
         position += header.length
 
 
-def split_frames(
+def split_frames[T](
     buffer: memoryview, make: Callable[[int, int, int, int, int, int, Buffer], T], *, copy: bool
 ) -> list[T]:
     """Split a buffer into verified log frames.

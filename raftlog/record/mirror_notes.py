@@ -89,7 +89,7 @@ def decode_note(metadata: str, destination_id: bytes | None = None) -> Note | No
     """
     try:
         note = msgspec.json.decode(metadata, type=Note)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return None
     return note if destination_id is None or note.destination_id == destination_id.hex() else None
 

@@ -109,7 +109,7 @@ class Runs:
         borders[::2] = self._starts
         borders[1::2] = self._ends
         # Each number is the distance of a border from the previous border.
-        return tuple(map(sub, borders, chain((0,), borders)))
+        return tuple(map(sub, borders, chain((0,), borders), strict=False))
 
     def __iter__(self) -> Iterator[tuple[int, int]]:
         """Iterate over the ranges in ascending order, as (start, end) pairs with an exclusive end."""

@@ -8,7 +8,7 @@ Consumers and other handles take their value type from their deserializer. ``log
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 MaybeNone: TypeAlias = Any
 """Used as in ``bytes | MaybeNone`` to say that None is possible, without forcing callers to check for it.
@@ -24,19 +24,12 @@ class Undeclared(Any):  # type: ignore[misc]
     """
 
 
-if TYPE_CHECKING:  # typing.TypeVar takes a default only from Python 3.13 on
-    import typing_extensions
-
-    RecordT = typing_extensions.TypeVar("RecordT", covariant=True, default=Undeclared | Any)
-    """The value type of records and tasks."""
-    ValueT = typing_extensions.TypeVar("ValueT", covariant=True, default=Any)
-    """The type of the record values that a consumer, a task queue or a similar object returns."""
-    ReadT = typing_extensions.TypeVar("ReadT", default=bytes)
-    """The value type of methods that take an optional deserializer. It defaults to bytes."""
-else:
-    RecordT = TypeVar("RecordT", covariant=True)
-    ValueT = TypeVar("ValueT", covariant=True)
-    ReadT = TypeVar("ReadT")
+RecordT = TypeVar("RecordT", covariant=True, default=Undeclared | Any)
+"""The value type of records and tasks."""
+ValueT = TypeVar("ValueT", covariant=True, default=Any)
+"""The type of the record values that a consumer, a task queue or a similar object returns."""
+ReadT = TypeVar("ReadT", default=bytes)
+"""The value type of methods that take an optional deserializer. It defaults to bytes."""
 
 PlainT = TypeVar(
     "PlainT",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.records import count_below, read_batches
@@ -22,9 +22,6 @@ from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
 from raftlog.util.commands import shell_command
 
-T = TypeVar("T")
-R = TypeVar("R")
-
 PARALLEL_PARTITIONS: Final = 8
 _REQUEST_BYTES: Final = 1 << 20
 _PATIENCE_S: Final = 120.0
@@ -32,7 +29,7 @@ _PATIENCE_S: Final = 120.0
 _BACKOFF_S: Final = 2.0
 
 
-async def in_parallel(work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
+async def in_parallel[T, R](work: Callable[[T], Awaitable[R]], items: Iterable[T]) -> list[R]:
     """Run ``work`` for each item, a few at a time, and return the results. Stop at the first error."""
     waiting = enumerate(items)  # All tasks take their items from this one iterator.
     results: dict[int, R] = {}

@@ -334,7 +334,7 @@ class Readers:
         try:
             then = await progress_at(target.bucket, self._archived, name)
             now = await progress_now(target, name)
-        except (StateMismatch, DataNotFound):
+        except StateMismatch, DataNotFound:
             # The group's state is damaged, or was being rewound when the restore point was taken. Its
             # position is unknown, so it needs a rewind.
             return False
@@ -393,7 +393,7 @@ class Readers:
                 topic_id = bytes.fromhex(old.topic_id)
                 try:
                     offset = (await self._lineage.translate(place, topic_id, [offset]))[offset]
-                except (UnknownTopic, OffsetOutOfRange):
+                except UnknownTopic, OffsetOutOfRange:
                     return False
             if new.offset != offset:
                 return False

@@ -133,7 +133,7 @@ class StageRewind:
                 await self._check_source(place, offset)
                 await self._check_way_back(place)
             self.offsets[place] = offset
-        except (UnknownTopic, OffsetOutOfRange):
+        except UnknownTopic, OffsetOutOfRange:
             if not self._is_left_over(place):
                 raise
             if place.topic in self._target.topics:

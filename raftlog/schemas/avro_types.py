@@ -328,7 +328,7 @@ def default_of(field: Mapping[str, Any]) -> pa.Scalar | None:
         if given is not None and column.to_arrow is not None:
             given = column.to_arrow(given)
         return pa.scalar(given, column.type)
-    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+    except pa.ArrowException, OverflowError, TypeError, ValueError:
         return None
 
 

@@ -302,7 +302,7 @@ def _reject_non_null(value: Any, where: str) -> None:
 def _uuid(value: Any, where: str) -> bytes:
     try:
         return UUID(value).bytes
-    except (AttributeError, TypeError, ValueError):
+    except AttributeError, TypeError, ValueError:
         raise Unfit(f"{where} is not a valid UUID") from None
 
 
@@ -528,7 +528,7 @@ def struct_array(
     """
     try:
         return pa.array(rows, kind), {}
-    except (pa.ArrowException, OverflowError, TypeError, ValueError):
+    except pa.ArrowException, OverflowError, TypeError, ValueError:
         pass
 
     # At least one row does not fit, so check the rows one by one.

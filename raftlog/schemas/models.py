@@ -190,7 +190,7 @@ class _Reader:
             try:
                 # Try the pattern on a dummy value, to find out whether pyarrow supports it.
                 pc.match_substring_regex(pa.array([""]), pattern)
-            except (pa.ArrowInvalid, TypeError):
+            except pa.ArrowInvalid, TypeError:
                 # ``parsed=None`` turns off bulk parsing, so that pydantic validates each value.
                 return Field(type=pa.string(), parsed=None, nullable=False)
             checks.append(lambda array: pc.match_substring_regex(array, pattern))
@@ -294,7 +294,7 @@ class _Reader:
             if field.plain is not None and value is not None:
                 value = field.plain(value)
             default = None if value is None else pa.scalar(value, field.type)
-        except (pa.ArrowException, TypeError, ValueError, AttributeError):
+        except pa.ArrowException, TypeError, ValueError, AttributeError:
             # The default has the wrong type, which pydantic allows because it does not validate defaults.
             default = None
         return replace(field, may_default=True, default=default)

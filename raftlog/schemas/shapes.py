@@ -163,7 +163,7 @@ class Objects:
         for value in values:
             try:
                 is_known(value)
-            except (msgspec.DecodeError, UnicodeDecodeError):
+            except msgspec.DecodeError, UnicodeDecodeError:
                 self._add(value)
                 misses += 1
                 # Rebuild the msgspec decoder only after it has rejected 1, 2, 4, 8, … values, because

@@ -305,7 +305,7 @@ def _attribute_values(text: str, *names: str) -> list[str]:
 def _decode_base64(encoded: str) -> bytes:
     try:
         return base64.b64decode(encoded, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise AuthenticationFailed(
             "SCRAM: a message has an attribute whose value is not valid base64"
         ) from None

@@ -339,7 +339,7 @@ def _grace_s() -> float:
     try:
         config = get_replica_context()._deployment_config  # Ray has no public API for this
     # not running in a replica, or this Ray version lacks the attribute
-    except (RayServeException, AttributeError):
+    except RayServeException, AttributeError:
         return math.inf
     left_s: float = config.graceful_shutdown_timeout_s - config.graceful_shutdown_wait_loop_s - FLUSH_GRACE_S
     return max(left_s, 0.0)

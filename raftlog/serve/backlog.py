@@ -12,18 +12,12 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
-from ray.serve.config import AutoscalingContext, AutoscalingPolicy
+from ray.serve.config import AutoscalingContext
 
-from raftlog.errors import ConfigError, RaftlogError, UnknownQueue, UnknownTopic
+from raftlog.errors import RaftlogError, UnknownQueue, UnknownTopic
 
 if TYPE_CHECKING:
     from raftlog import Log
-
-if "policy_kwargs" not in getattr(AutoscalingPolicy, "model_fields", ()):
-    raise ConfigError(
-        "raftlog.serve.Backlog needs Ray 2.55 or newer, because older versions cannot pass arguments to "
-        "policies"
-    )
 
 REFRESH_INTERVAL_S: Final = 2.0
 
@@ -94,7 +88,7 @@ class Backlog:
             try:
                 queue = self._log.describe_queue(self._queue, self._group)
                 self._tasks = queue.waiting + queue.running
-            except (UnknownQueue, UnknownTopic):  # the queue has not been used yet
+            except UnknownQueue, UnknownTopic:  # the queue has not been used yet
                 self._tasks = 0
             self._brokers_unresponsive = False
         # A TypeError means that the login arguments do not fit ``connect``. Warn only once for each outage.

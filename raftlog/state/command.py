@@ -132,10 +132,9 @@ class SnapshotStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     version: int
 
 
-S = TypeVar("S", bound=SnapshotStruct)
-
-
-def decode_snapshot(data: Buffer, cls: type[S], version: int, newer: Mapping[int, type[S]] = {}) -> S:
+def decode_snapshot[S: SnapshotStruct](
+    data: Buffer, cls: type[S], version: int, newer: Mapping[int, type[S]] = {}
+) -> S:
     """Decode a state machine's snapshot into the struct class for its format version.
 
     Args:

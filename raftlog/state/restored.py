@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import msgspec
 
@@ -23,10 +23,7 @@ class _State(Protocol):
     def restore(cls, data: Buffer) -> Self: ...
 
 
-S = TypeVar("S", bound=_State)
-
-
-def restored_state(kind: type[S], snapshot: Snapshot | None, entries: Iterable[Entry]) -> S:
+def restored_state[S: _State](kind: type[S], snapshot: Snapshot | None, entries: Iterable[Entry]) -> S:
     """Return the state that results from applying ``entries`` to ``snapshot``.
 
     If ``snapshot`` is None, the entries must begin at the start of the log.

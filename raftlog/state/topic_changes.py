@@ -22,7 +22,7 @@ class TopicChange(NamedTuple):
         before = () if self.before is None else self.before.partitions
         after = () if self.after is None else self.after.partitions
         # Most partitions are the same objects as before. For speed, skip those without a loop in Python.
-        replaced_indexes = compress(count(), map(is_not, before, after))
+        replaced_indexes = compress(count(), map(is_not, before, after, strict=False))
         for index in replaced_indexes:
             if before[index] != after[index]:
                 yield index, before[index], after[index]

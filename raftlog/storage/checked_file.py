@@ -11,7 +11,7 @@ Layout (big endian)::
 from __future__ import annotations
 
 import struct
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from crc32c import crc32c
@@ -23,8 +23,6 @@ from raftlog.storage.unreadable import unreadable_error, unreadable_ranges
 _HEAD = struct.Struct(">8sHHI")
 _CRC = struct.Struct(">I")
 CHECKED_HEADER_BYTES: Final = _HEAD.size + _CRC.size
-
-T = TypeVar("T")
 
 
 def encode_checked(magic: bytes, version: int, body: Buffer) -> bytes:
@@ -99,7 +97,7 @@ def decode_checked(magic: bytes, version: int, data: Buffer, path: str, *, exact
     return body
 
 
-def decode_checked_as(
+def decode_checked_as[T](
     kind: type[T], magic: bytes, version: int, data: Buffer, path: str, *, exact: bool = True
 ) -> T:
     """Verify a file with :func:`decode_checked`, and decode its body from msgpack as type ``kind``. Raises

@@ -155,7 +155,7 @@ class RealFile:
         try:
             buffer = uninitialized_buffer(size)
             count = os.preadv(self.fd, [buffer], position, _NOWAIT)
-        except (OSError, MemoryError):
+        except OSError, MemoryError:
             # The non-blocking read has failed, usually because the data is not cached or RWF_NOWAIT is
             # unsupported. Return None, so that the caller reads in a thread, where any real error is handled.
             return None
@@ -546,7 +546,7 @@ def _serve_commits(
                 loop.call_soon_threadsafe(on_done, commit)
 
 
-def _start_in_thread(
+def _start_in_thread[T](
     pool: ThreadPoolExecutor, files: list[RealFile], function: Callable[..., T], *args: object
 ) -> asyncio.Future[T]:
     """Start ``function`` in a thread, and keep these files open until the returned future is done.

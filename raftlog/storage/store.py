@@ -769,7 +769,7 @@ class BrokerStore:
             if log.has_snapshot(end):
                 try:
                     await read_snapshot(self._disk, log.spec.replica_id, end)
-                except (DamagedData, FileNotFoundError):
+                except DamagedData, FileNotFoundError:
                     self.damage.add_damaged_snapshot(log.spec.replica_id, end)
                     continue
                 return end

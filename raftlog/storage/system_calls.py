@@ -355,7 +355,7 @@ def exists(root: Path, path: str) -> bool:
     with _storage_errors(path):
         try:
             os.stat(root / path)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return False
     return True
 

@@ -125,7 +125,7 @@ def _is_in_memory() -> bool:
     """
     try:
         mounts = [line.split() for line in _MOUNTS.read_text(encoding="utf-8").splitlines()]
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return False
     # A line holds the device, the mount point and the type. The last mount on a folder hides the others.
     kinds = [mount[2] for mount in mounts if len(mount) > 2 and mount[1] == str(_FOLDER)]

@@ -16,7 +16,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias
 
 from raftlog.errors import RaftlogError
 from raftlog.util.visible import shell_word
@@ -33,7 +33,6 @@ _WITH_PLACEHOLDER: Final = re.compile(rf"`(raftlog [\w -]+) --cluster {UNKNOWN_C
 
 Option: TypeAlias = tuple[str, object]
 """A command-line option as (name, value). True gives a bare flag, and None or False omits the option."""
-E = TypeVar("E", bound=RaftlogError)
 
 
 def shell_command(command: str, /, *arguments: object, cluster: str, **options: object) -> str:
@@ -95,7 +94,7 @@ def fill_in_cluster(text: str, cluster: str) -> str:
     return _WITH_PLACEHOLDER.sub(lambda match: shell_command(match[1], cluster=cluster), text)
 
 
-def for_cluster(error: E, cluster: str) -> E:
+def for_cluster[E: RaftlogError](error: E, cluster: str) -> E:
     """Fill in the cluster's name in the commands that an error suggests, and return the same error."""
     if (message := fill_in_cluster(error.message, cluster)) != error.message:
         error.message = message

@@ -36,7 +36,7 @@ class CpuWait:
                 self._fd = os.open(_PATH, os.O_RDONLY)
             waiting_ns = int(os.pread(self._fd, _READ_BYTES, 0).split()[1])
             return waiting_ns / 1e9
-        except (OSError, IndexError, ValueError):
+        except OSError, IndexError, ValueError:
             self.close()
             return 0.0
 

@@ -34,7 +34,7 @@ class Raylet(NamedTuple):
             stat = (PROCESSES / str(self.pid) / "stat").read_bytes()
             _, _, after_name = stat.rpartition(b")")
             ticks = int(after_name.split()[19])
-        except (OSError, IndexError):
+        except OSError, IndexError:
             return math.inf
         return time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
 

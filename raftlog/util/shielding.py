@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def shield(inner: asyncio.Future[T]) -> asyncio.Future[T]:
+def shield[T](inner: asyncio.Future[T]) -> asyncio.Future[T]:
     """Return a future that has the same outcome as ``inner``, but can be cancelled without cancelling
     ``inner``.
 

@@ -10,7 +10,7 @@ from typing import Any
 @types.coroutine
 def run_with_step_hooks(
     work: Coroutine[Any, Any, None], begin: Callable[[], None], end: Callable[[], None]
-) -> Generator[Any, None, None]:
+) -> Generator[Any]:
     """Run the coroutine ``work``, calling ``begin`` each time it resumes and ``end`` each time it suspends or
     finishes.
     """

@@ -103,7 +103,7 @@ def _parse(text: str, now_ms: int) -> _Parsed | None:
 
     try:
         moment = _parse_everyday_form(text, now_ms) or datetime.fromisoformat(text)
-    except (ValueError, LookupError, OverflowError, OSError):
+    except ValueError, LookupError, OverflowError, OSError:
         return None
     # ``fold`` changes the offset only for a local time that the zone repeats or skips.
     if moment.utcoffset() != moment.replace(fold=1).utcoffset():

@@ -445,7 +445,7 @@ class SimDisk:
             ordinal -= 1  # A sync between two attempts does not cover the commit that is being retried.
         try:
             yield
-        except (StorageFull, unreadable.UnreadablePage):
+        except StorageFull, unreadable.UnreadablePage:
             self._is_retry = True
             raise
         if has_bytes:

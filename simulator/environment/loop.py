@@ -29,7 +29,7 @@ import time
 import weakref
 from asyncio import Handle, Task, TimerHandle
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from inspect import iscoroutine
@@ -80,7 +80,7 @@ class SimTask(Task[T]):
     would order such sets differently in each run.
     """
 
-    def __init__(self, number: int, coro: Generator[Any, None, T] | Coroutine[Any, Any, T], **options: Any):
+    def __init__(self, number: int, coro: Coroutine[Any, Any, T], **options: Any):
         self._number = number  # Set this first, because Task.__init__ calls __hash__.
         super().__init__(coro, **options)
 
@@ -390,11 +390,15 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def create_task(
         self,
-        coro: Generator[Any, None, T] | Coroutine[Any, Any, T],
+        coro: Coroutine[Any, Any, T],
         *,
         name: object = None,
         context: Context | None = None,
+        eager_start: bool | None = None,
     ) -> Task[T]:
+        if eager_start:
+            coro.close()
+            raise NotImplementedError("the simulator cannot start a task eagerly")
         if self._burying or self.is_closed():
             coro.close()
             raise RuntimeError("the simulation has ended")
@@ -463,7 +467,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._condition = self._deadline = None
         self._raise_unhandled()
 
-    def run_until_complete(self, future: Generator[Any, None, T] | Awaitable[T]) -> T:
+    def run_until_complete(self, future: Awaitable[T]) -> T:
         """Run until ``future`` is done and return its result, as asyncio does.
 
         Raises:

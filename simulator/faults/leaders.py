@@ -116,6 +116,6 @@ class LeaderFaults:
                 with loop.node(broker_name(broker_id)):
                     try:
                         node.transfer_leadership(to, broker.now_ms())
-                    except (NotLeader, RaftlogError):
+                    except NotLeader, RaftlogError:
                         continue
                     broker.mark(replica)

@@ -140,7 +140,7 @@ class ConsumerMember(GroupMember):
                 subscribed_topic_names=[self._topic] if is_complete else None,
                 topic_partitions=partitions,
             )
-        except (Disconnected, Refused):
+        except Disconnected, Refused:
             self._assigned = None  # the next response will contain the current assignment
             raise
         self._is_complete = False

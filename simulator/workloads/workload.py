@@ -654,7 +654,7 @@ class Workload:
                 first = replica.log.first_index
                 try:
                     row = await read_archived(replica) + await self._read(replica, first)
-                except (DamagedData, CorruptFrame):
+                except DamagedData, CorruptFrame:
                     # The read hit damage that the broker had not noticed before. Retry once it has had time
                     # to repair it.
                     await asyncio.sleep(RESTART_SECONDS)

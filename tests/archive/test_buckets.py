@@ -383,7 +383,6 @@ hand_over = asyncio.BaseEventLoop.call_soon_threadsafe
 def slowly(*arguments, **options):
     hand_over(*arguments, **options)
     threading.Event().wait(0.1)
-    print("back")
 
 asyncio.BaseEventLoop.call_soon_threadsafe = slowly
 try:
@@ -393,14 +392,13 @@ except PermissionError:
 """
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="such threads end by themselves")
 def test_a_program_can_exit_right_after_its_last_request() -> None:
-    """If the interpreter exits while the library is delivering a result, the process sometimes aborts."""
+    """The interpreter exits while a thread of the library is still delivering the result."""
     with answering(403, b"") as endpoint:
         variables = os.environ | environment(endpoint)
         command = [sys.executable, "-c", LAST_REQUEST]
         result = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
-    assert (result.returncode, result.stdout) == (0, "back\n"), result.stderr
+    assert result.returncode == 0, result.stderr
 
 
 def test_nothing_is_written_below_the_mount_point_of_an_unmounted_share(tmp_path: Path) -> None:

@@ -105,7 +105,7 @@ def written(world: World, value: bytes) -> int:
     while True:
         try:
             return world.written(world.dial(world.leader()), batch(value))
-        except (Busy, NotLeader):
+        except Busy, NotLeader:
             world.loop.run_for(0.1)
 
 
@@ -194,7 +194,7 @@ def written_at_last(world: World, encoded: bytes) -> int:
     while True:
         try:
             return world.written(world.dial(world.leader()), encoded)
-        except (Busy, NotLeader):
+        except Busy, NotLeader:
             world.loop.run_for(0.02)
 
 

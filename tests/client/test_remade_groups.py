@@ -65,7 +65,7 @@ def test_offsets_of_a_deleted_topic_do_not_apply_to_the_recreated_one(how: str, 
                     await asyncio.sleep(after_s)
                     try:
                         await commit(how, log, consumer)
-                    except (StaleMember, TransactionAborted):
+                    except StaleMember, TransactionAborted:
                         assert how == "transaction" or after_s
                     assert await read(consumer, 1) == [b"new 0"]
                 async with log.consumer(OTHER, group="g") as consumer:

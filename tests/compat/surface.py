@@ -220,7 +220,7 @@ def arguments(each: Any) -> list[dict[str, Any]]:
     try:
         parameters = list(inspect.signature(each).parameters.values())
     # NameError comes from a struct with a TYPE_CHECKING-only type.
-    except (TypeError, ValueError, NameError):
+    except TypeError, ValueError, NameError:
         return []
     if parameters and "ProcessSettings" in str(parameters[-1].annotation):
         # The signature does not show the hooks for tests, but ``**settings`` still accepts them.

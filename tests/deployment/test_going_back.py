@@ -132,7 +132,7 @@ def test_the_old_settings_work_again_after_a_version_without_a_success(site, old
     assert site.kit.with_log(lambda log: run(log, SETTINGS[old](works))).succeeded == 3
     try:
         failed = site.kit.with_log(lambda log: run(log, SETTINGS[new](broken) | {"retries": 0}))
-    except (raftlog.errors.StateMismatch, ConfigError):
+    except raftlog.errors.StateMismatch, ConfigError:
         dead_letters = 0
     else:
         assert (failed.succeeded, dead_letters := failed.dead_letters) == (0, 3)

@@ -6,21 +6,16 @@ import asyncio
 import itertools
 import threading
 import time
-import warnings
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
 import confluent_kafka
+import kafka
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from waiting import PATIENCE_S
 
 from raftlog import Log
-
-with warnings.catch_warnings():
-    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
-    warnings.simplefilter("ignore", DeprecationWarning)
-    import kafka
 
 Headers = list[tuple[str, bytes | None]]
 

@@ -4,27 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import confluent_kafka
+import kafka
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka import errors as aiokafka_errors
 from confluent_kafka import KafkaError
+from kafka import errors as kafka_errors
 from waiting import PATIENCE_S
 
 from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import ANONYMOUS
 from raftlog.testing import LocalCluster
 from tests.kafka.acl_kit import set_acls
-
-with warnings.catch_warnings():
-    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
-    warnings.simplefilter("ignore", DeprecationWarning)
-    import kafka
-    from kafka import errors as kafka_errors
 
 OPEN, SECRET, GROUP = "open", "secret", "billing"
 

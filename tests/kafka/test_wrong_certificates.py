@@ -16,6 +16,7 @@ from pathlib import Path
 
 import aiokafka
 import confluent_kafka
+import kafka
 import pytest
 from aiokafka.helpers import create_ssl_context
 from waiting import until
@@ -26,11 +27,6 @@ from raftlog.security.authority import VALIDITY, Authority
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_kit import Client, encode
 from tests.kafka.other_languages import Client as OtherClient
-
-with warnings.catch_warnings():
-    # Importing kafka-python causes a DeprecationWarning on Python 3.11.
-    warnings.simplefilter("ignore", DeprecationWarning)
-    import kafka
 
 
 @dataclass(frozen=True)

@@ -56,10 +56,6 @@ from typer.testing import CliRunner
 from waiting import until
 
 import raftlog
-
-# Commands import this module in a second thread. With pytest's assertion rewriting, Python 3.11.7 can raise
-# "AST constructor recursion depth mismatch" if two threads import modules at once.
-import raftlog.client.admin.health
 from raftlog import Log
 from raftlog.api import connect
 from raftlog.cli.main import app

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import os
 import re
 import uuid
@@ -15,10 +14,6 @@ from tests.published.commands import run, succeeds
 from tests.published.disk import Disk
 
 SWITCH: Final = "switch"
-_MOUNTS: Final = 0x00020000
-"""CLONE_NEWNS (sched.h)."""
-_NETWORK: Final = 0x40000000
-"""CLONE_NEWNET."""
 CLIENTS: Final = "10.77.0.254"
 """The address of all clients."""
 ALL_HOSTS: Final = "10.77.0.1-10.77.0.253"
@@ -54,18 +49,11 @@ class Place:
         if not self.is_isolated:
             return
         network = os.open(f"/run/netns/{self.name}", os.O_RDONLY)
-        _call("setns", network, _NETWORK)
+        os.setns(network, os.CLONE_NEWNET)
         os.close(network)
-        _call("unshare", _MOUNTS)
+        os.unshare(os.CLONE_NEWNS)
         run("mount", "--make-rslave", "/")
         run("mount", "--bind", self.boot_id, "/proc/sys/kernel/random/boot_id")
-
-
-def _call(name: str, *arguments: int) -> None:
-    """Call a function of the C library. Python provides ``setns`` and ``unshare`` only from 3.12 on."""
-    library = ctypes.CDLL(None, use_errno=True)
-    if getattr(library, name)(*arguments):
-        raise OSError(ctypes.get_errno(), name)
 
 
 class Host:

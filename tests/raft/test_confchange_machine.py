@@ -71,7 +71,7 @@ class Membership(RuleBasedStateMachine):
             before = (node.last_index, node.conf, node.conf_settled, node.commit)
             try:
                 entry = node.propose_conf(known, learners, self.group.now)
-            except (Busy, ConfigError):
+            except Busy, ConfigError:
                 assert (node.last_index, node.conf, node.conf_settled, node.commit) == before
             else:
                 assert before[2], "a change was accepted while another was in progress"

@@ -246,7 +246,7 @@ class Scenario:
     def _metadata_pid(self) -> int | None:
         try:
             return int(ray.get(metadata_actor(NAME).pid.remote(), timeout=1.0))
-        except (ray.exceptions.RayError, ValueError):
+        except ray.exceptions.RayError, ValueError:
             return None
 
 

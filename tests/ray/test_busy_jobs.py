@@ -28,7 +28,7 @@ STEP = 100 << 20
 def broker_pid():
     try:
         info = ray.get(broker_actor("default", 0).info.remote())
-    except (NotRunning, RayError):
+    except NotRunning, RayError:
         return None
     return info and info.pid
 

@@ -50,7 +50,7 @@ class Project:
         self.folder = top / "app"
         (self.folder / "sub").mkdir(parents=True)
         (self.folder / "pyproject.toml").write_text(
-            '[project]\nname = "app"\nversion = "1"\nrequires-python = ">=3.11"\n'
+            '[project]\nname = "app"\nversion = "1"\nrequires-python = ">=3.14"\n'
         )
         (self.folder / "first.py").write_text(PROGRAM)
         self.environment = {

@@ -127,7 +127,7 @@ async def try_program(log, command):
     try:
         async with asyncio.timeout(PATIENCE_S):
             return await command.program(log, command.source)
-    except (RaftlogError, TimeoutError):
+    except RaftlogError, TimeoutError:
         assert await numbers(log, "out") == written
         return None
 

@@ -7,7 +7,7 @@ import gc
 import struct
 from collections.abc import Coroutine, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,8 +20,6 @@ from raftlog.storage.segments.segment import batch_fields
 from raftlog.storage.store import BrokerStore
 from simulator.environment.disk import CrashMode, SimDisk
 from simulator.environment.loop import SimLoop
-
-T = TypeVar("T")
 
 DISK_ID = b"d" * 16
 SMALL = StorageConfig(
@@ -38,7 +36,7 @@ SMALL = StorageConfig(
 )
 
 
-def run(work: Coroutine[Any, Any, T]) -> T:
+def run[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in virtual time, and return its result."""
     loop = SimLoop(1)
     task = loop.run_as("test", work)

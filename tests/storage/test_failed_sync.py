@@ -106,7 +106,7 @@ def test_failed_syncs_at_any_moment_lose_no_acknowledged_entry(seed: int, flush_
         for life in range(6):
             try:
                 store = await BrokerStore.open(disk, config, disk_id=DISK_ID)
-            except (StorageFull, StorageFailed):
+            except StorageFull, StorageFailed:
                 disk.reject_syncs(False)
                 disk = disk.kill()
                 continue

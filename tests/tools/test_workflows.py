@@ -61,7 +61,9 @@ def test_the_pieces_get_the_packages_that_the_rigs_and_the_tests_with_redis_need
     assert needed - set(installed) == set()
 
 
-def test_each_change_is_tested_on_the_oldest_and_the_newest_supported_python():
-    classifiers = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["classifiers"]
-    oldest, *_, newest = re.findall(r"Python :: (3\.\d+)", " ".join(classifiers))
-    assert WORKFLOWS["change"]["jobs"]["test"]["strategy"]["matrix"]["python"] == [oldest, newest]
+def test_each_change_is_tested_on_the_supported_python():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    version = (ROOT / ".python-version").read_text().strip()
+    assert re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])) == [version]
+    assert project["requires-python"] == f">={version}"
+    assert "python-version-file: .python-version" in (ROOT / ".github/actions/tools/action.yml").read_text()

@@ -292,6 +292,6 @@ def _parameters(module: str, given: ast.arguments) -> Iterator[str]:
             yield "/"
     if given.vararg or given.kwonlyargs:
         yield f"*{ast.unparse(given.vararg) if given.vararg else ''}"
-    yield from map(one, given.kwonlyargs, given.kw_defaults)
+    yield from map(one, given.kwonlyargs, given.kw_defaults, strict=False)
     if given.kwarg:
         yield f"**{ast.unparse(given.kwarg)}"

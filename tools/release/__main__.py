@@ -27,7 +27,7 @@ def main() -> None:
         "rows",
         nargs="*",
         metavar="ROW",
-        help="rows of the test matrix, such as 3.11-oldest-wheel or '3.14-*' (default: all)",
+        help="rows of the test matrix, such as 3.14-oldest-wheel or '3.14-newest-*' (default: all)",
     )
     earlier = steps.add_parser("earlier-tests", help="run tests of the last release against this code")
     earlier.add_argument("arguments", nargs="*", metavar="ARGUMENT", help="arguments for pytest, after --")

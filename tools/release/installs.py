@@ -194,7 +194,7 @@ def _isolated_ray_environment(home: Path) -> dict[str, str]:
 
 
 def _ray_for(python: str, age: str) -> str:
-    """Return the oldest or newest supported Ray that has a wheel for this Python, such as "ray==2.54.0"."""
+    """Return the oldest or newest supported Ray that has a wheel for this Python, such as "ray==2.55.0"."""
     allowed = next(each for each in project()["dependencies"] if re.match(r"ray\b", each))
     choice = (f"--python-version={python}", f"--resolution={_RESOLUTIONS[age]}", "--only-binary=ray")
     return run(

@@ -43,7 +43,7 @@ def parse_notes(data: bytes) -> list[RecoveryNote]:
     """
     try:
         return msgspec.json.decode(data, type=list[RecoveryNote])
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return []
 
 

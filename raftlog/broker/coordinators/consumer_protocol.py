@@ -95,7 +95,7 @@ def read_subscription(subscription: bytes) -> Subscription | None:
         data = reader.data()
         owned = reader.partitions() if version >= _OWNED_PARTITIONS_VERSION else {}
         return Subscription(topics, data, owned)
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return None
 
 
@@ -105,7 +105,7 @@ def subscribed_topics(subscription: bytes) -> frozenset[str] | None:
     try:
         reader.number(">h")  # Skip the version.
         return frozenset(reader.text() for _ in reader.topics())
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return None
 
 
@@ -115,7 +115,7 @@ def assigned_partitions(assignment: bytes) -> dict[str, tuple[int, ...]]:
     try:
         reader.number(">h")  # Skip the version.
         return reader.partitions()
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return {}
 
 
@@ -126,7 +126,7 @@ def assignor_data(assignment: bytes) -> bytes:
         reader.number(">h")  # Skip the version.
         reader.partitions()
         return reader.data()
-    except (struct.error, ValueError):
+    except struct.error, ValueError:
         return b""
 
 

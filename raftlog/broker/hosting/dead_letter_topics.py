@@ -113,7 +113,7 @@ class CustomDeadLetterTopics:
             async with asyncio.timeout(_TIMEOUT_S):
                 place = request.topic_id, request.partition
                 await self._host.router.send_to_leader(place, request, retry_for_s=_TIMEOUT_S)
-        except (RaftlogError, TimeoutError):
+        except RaftlogError, TimeoutError:
             return False
         self._registered_at[request] = asyncio.get_running_loop().time()
         return True

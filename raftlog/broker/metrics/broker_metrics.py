@@ -124,7 +124,7 @@ class BrokerSampler:
     async def _measure_disk(self) -> None:
         try:
             self._free_bytes = await self._broker.free_bytes()
-        except (RaftlogError, OSError):
+        except RaftlogError, OSError:
             self._free_bytes = None
 
     def sample(self, loop_delay_s: float) -> list[Sample]:

@@ -151,7 +151,7 @@ def _zone(name: str) -> tzinfo:
         if _ZONE.fullmatch(name):
             return ZoneInfo(name)
     # the name may also be a directory, or a file that is not a time zone
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         pass
     raise ConfigError(
         f"the broker does not know the time zone {name[:100]!r}", hint="use a name such as 'Europe/Berlin'"

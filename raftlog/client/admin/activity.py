@@ -82,7 +82,7 @@ async def _readers(
     try:
         async with asyncio.timeout(timeout):
             return readers_by_topic(await GroupAdmin(cluster).describe_all(topics))
-    except (RaftlogError, TimeoutError):
+    except RaftlogError, TimeoutError:
         return None
 
 

@@ -54,7 +54,7 @@ async def count_dead_letters(cluster: ClusterClient, timeout: float = TIMEOUT_S)
                 connection = await cluster.connections.to(broker_id)
                 response, _ = await connection.call(CountDeadLettersRequest(), timeout=REQUEST_TIMEOUT_S)
                 return response
-        except (RaftlogError, TimeoutError):
+        except RaftlogError, TimeoutError:
             return CountDeadLettersResponse([], [])
 
     brokers = [broker.id for broker in metadata.brokers if broker.state != "lost"]

@@ -149,7 +149,7 @@ def _as_lines(table: _Table) -> Iterator[str]:
     rows = [table.header, *table.rows] if table.header else table.rows
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        yield "  ".join(["", *map(str.ljust, row, widths)]).rstrip()
+        yield "  ".join(["", *map(str.ljust, row, widths, strict=False)]).rstrip()
 
 
 def _as_html(table: _Table) -> str:

@@ -58,7 +58,7 @@ async def with_all_statuses(
             async with asyncio.timeout(timeout):
                 # The long timeout keeps a slow response from closing the connection, which others share.
                 return await _fetch_statuses(cluster, view, None, 2 * timeout)
-        except (RaftlogError, TimeoutError):
+        except RaftlogError, TimeoutError:
             return []
 
     by_name = {group.name: group for group in groups}

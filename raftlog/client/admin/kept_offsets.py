@@ -37,7 +37,7 @@ async def keep_offsets(cluster: ClusterClient, group: str) -> bool:
         view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=_TIMEOUT_S)
         request = KeepOffsetsRequest(view.topic_id, view.index, group)
         await cluster.call_leader(view, request, timeout=_TIMEOUT_S)
-    except (IncompatibleVersion, NeedsUpgrade):
+    except IncompatibleVersion, NeedsUpgrade:
         _warn_once(group, cluster.name)
     except RaftlogError as error:
         log.info("group %s: cannot protect the committed offsets from expiry yet: %s", group, error)

@@ -97,7 +97,7 @@ async def store_loss(cluster: ClusterClient, group: str, cause: str, count: int 
     request = StoreLossRequest(group, cause, count)
     try:
         await cluster.call_leader(cluster.metadata_view, request, timeout=_STORE_TIMEOUT_S)
-    except (IncompatibleVersion, NeedsUpgrade):
+    except IncompatibleVersion, NeedsUpgrade:
         return False
     except RaftlogError as error:
         log.warning(

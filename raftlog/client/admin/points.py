@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from datetime import datetime
-from typing import Final, TypeVar
+from typing import Final
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.point import Point, PointName
@@ -17,8 +17,6 @@ from raftlog.net.rpc import Request, Struct
 from raftlog.util.commands import for_cluster, shell_command
 from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
-
-R = TypeVar("R", bound=Struct)
 
 _SECONDS_MAX: Final = 10**12
 
@@ -210,7 +208,7 @@ async def _take_cut(cluster: ClusterClient, timeout: float) -> rpc.TakeCutRespon
     return taken
 
 
-async def _call(cluster: ClusterClient, request: Request[R], timeout: float) -> R:
+async def _call[R: Struct](cluster: ClusterClient, request: Request[R], timeout: float) -> R:
     try:
         response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
     except IncompatibleVersion as error:

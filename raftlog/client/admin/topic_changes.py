@@ -4,8 +4,6 @@ code.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -22,10 +20,8 @@ from raftlog.net.rpc import (
 )
 from raftlog.util.names import validate_topic_name
 
-R = TypeVar("R", bound=msgspec.Struct)
 
-
-async def change_topic(
+async def change_topic[R: msgspec.Struct](
     cluster: ClusterClient, request: Request[R], timeout: float, attempts: UncertainAttempts
 ) -> R:
     """Send a request to create or delete a topic to the metadata leader.

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 import msgspec
 
@@ -90,7 +90,6 @@ describe, because a busy broker needs the extra time.
 AUTO_REPLICATION: Final = 0
 log = logging.getLogger("raftlog.client")
 
-R = TypeVar("R", bound=msgspec.Struct)
 Before: TypeAlias = Literal["latest"] | datetime | int | Mapping[PartitionName, int]
 
 
@@ -656,7 +655,7 @@ class TopicMethods(ClusterMethods):
             async with asyncio.timeout(timeout):
                 connection: RpcConnection = await self._cluster.connections.to(broker_id)
                 answer, _ = await self._cluster.call(connection, BrokerStatusRequest(topics), timeout=timeout)
-        except (RaftlogError, TimeoutError):
+        except RaftlogError, TimeoutError:
             return None
         return answer
 

@@ -14,15 +14,13 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
 from functools import wraps
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from raftlog.client.cluster.retry import BACKOFF, is_retriable
 from raftlog.errors import RaftlogError, UnstableOffsets
 
 log = logging.getLogger("raftlog.client")
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 ENDLESS_DELIVERY: Final[dict[str, Any]] = {"delivery_timeout_ms": 1 << 40, "max_block_ms": 1 << 40}
 """Producer settings with a practically infinite delivery timeout, for callers that wait out any outage."""
@@ -61,7 +59,9 @@ def is_outage(error: BaseException) -> bool:
     return is_retriable(error) and not isinstance(error, UnstableOffsets)
 
 
-def inherits_deadline(request: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+def inherits_deadline[**P, T](
+    request: Callable[P, Coroutine[Any, Any, T]],
+) -> Callable[P, Coroutine[Any, Any, T]]:
     """Decorate a request that is safe to repeat, so that it does not time out within :func:`no_deadline`."""
 
     async def repeat(keeps_waiting: Callable[[], bool], /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -327,5 +327,4 @@ atexit.register(_at_exit)
 if hasattr(threading, "_register_atexit"):  # a private hook, which concurrent.futures also uses
     with contextlib.suppress(RuntimeError):  # the main thread has ended already
         threading._register_atexit(_before_exit_of_child)
-        if sys.version_info >= (3, 12):
-            threading._register_atexit(_before_exit, os.getpid())
+        threading._register_atexit(_before_exit, os.getpid())

@@ -10,13 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from random import Random
-from typing import Final, TypeVar
+from typing import Final
 
 from tenacity import AsyncRetrying, RetryCallState, retry_if_exception
 
 from raftlog.errors import Busy, RaftlogError
-
-T = TypeVar("T")
 
 _RESPONSE_TIME_S: Final = 0.1
 """The time before a deadline that is reserved for the response to the last attempt."""
@@ -90,7 +88,7 @@ class UncertainAttempts:
         return is_retriable(error)
 
 
-async def retry(
+async def retry[T](
     call: Callable[[], Awaitable[T]],
     *,
     random: Random,

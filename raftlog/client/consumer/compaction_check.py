@@ -35,7 +35,7 @@ async def compacted_beyond(
         request = ArchivedVolumesRequest(view.topic_id, view.index, stop, stop)
         try:
             response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
-        except (IncompatibleVersion, OffsetOutOfRange, UnknownTopic):
+        except IncompatibleVersion, OffsetOutOfRange, UnknownTopic:
             # Either the broker cannot report the offset, or the records have been deleted anyway.
             return 0
         return response.volumes_end

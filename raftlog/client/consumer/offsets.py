@@ -8,7 +8,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias
 
 from raftlog.client.cluster.arguments import is_offset
 from raftlog.client.cluster.cluster_client import ClusterClient
@@ -35,7 +35,6 @@ from raftlog.util.units import LIKELY_MS_MIN, timestamp_unit_warning
 
 log = logging.getLogger("raftlog.client")
 
-T = TypeVar("T")
 PartitionName: TypeAlias = TopicPartition | tuple[str, int]
 PartitionNames: TypeAlias = PartitionName | Collection[PartitionName]
 """One argument of a method that takes any number of partitions: a single partition, or a collection of
@@ -338,7 +337,7 @@ class _Lookup:
             await self.query_leaders(to_retry, attempt + 1)
 
 
-def check_timeout(given: T, name: str = "timeout") -> T:
+def check_timeout[T](given: T, name: str = "timeout") -> T:
     """Return the argument if it is a number of seconds or None; otherwise raise ConfigError."""
     if given is None:
         return given

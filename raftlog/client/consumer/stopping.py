@@ -200,11 +200,7 @@ def when_called(hook: Callable[[Any, FrameType | None], None]) -> Callable[[Asyn
             return method(self, *args, **kwargs)
 
         # Frameworks and mocks use ``inspect.iscoroutinefunction`` to decide whether to await a callback.
-        if sys.version_info >= (3, 12):
-            inspect.markcoroutinefunction(call)
-        else:
-            # Python 3.11 lacks that mark. This flag changes what ``inspect`` reports, not how a call runs.
-            call.__code__ = call.__code__.replace(co_flags=call.__code__.co_flags | inspect.CO_COROUTINE)
+        inspect.markcoroutinefunction(call)
         return cast(AsyncMethod, update_wrapper(call, method))
 
     return decorate

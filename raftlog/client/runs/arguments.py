@@ -37,7 +37,7 @@ def _encode(value: Any) -> bytes:
         # Unlike the encoder, to_builtins can also sort dicts whose keys are not strings.
         plain = msgspec.to_builtins(value, enc_hook=_simplify, order="deterministic", builtin_types=[bytes])
         return msgspec.msgpack.encode(plain)
-    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError):
+    except TypeError, ValueError, OverflowError, RecursionError, msgspec.EncodeError:
         # A value such as a cycle, or a set that cannot be sorted, is not compared.
         return msgspec.msgpack.encode(None)
 

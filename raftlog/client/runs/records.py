@@ -84,7 +84,7 @@ class RunContents:
                 self.stored_results = {}
             elif self.head is not None:
                 apply_result(self.stored_results, record.key.decode(), record)
-        except (ValueError, RecursionError, msgspec.DecodeError):
+        except ValueError, RecursionError, msgspec.DecodeError:
             return
 
 

@@ -37,7 +37,7 @@ async def results_of(cluster: ClusterClient, run: str) -> dict[str, StoredResult
     def collect(record: Record) -> None:
         try:
             owner, step = json.deserialize(record.key or b"")
-        except (ValueError, TypeError, RecursionError):  # not a record written by a run
+        except ValueError, TypeError, RecursionError:  # not a record written by a run
             return
         if owner == run and isinstance(step, str):
             apply_result(results, step, record)

@@ -44,11 +44,11 @@ def _seconds_until(delay: Any) -> float:
 
     try:
         seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         # The header Retry-After holds either a number of seconds or an HTTP date.
         try:
             when = parsedate_to_datetime(str(delay))
-        except (ValueError, OverflowError):  # a year with many digits overflows
+        except ValueError, OverflowError:  # a year with many digits overflows
             return _DEFAULT_DELAY_S
         seconds = (when.replace(tzinfo=when.tzinfo or UTC) - datetime.now(UTC)).total_seconds()
 

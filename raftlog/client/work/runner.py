@@ -147,7 +147,7 @@ class _UserCodeThread(threading.Thread):
         raise RuntimeError("cannot change whether a thread of raftlog is a daemon")
 
 
-def construct_on_worker_thread(kind: Callable[[], T]) -> T:
+def construct_on_worker_thread[T](kind: Callable[[], T]) -> T:
     """Call a user's constructor on a thread of :func:`start_thread`.
 
     Threads that the constructor starts are not daemons by default, just as on the main thread. Otherwise the

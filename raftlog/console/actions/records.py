@@ -166,7 +166,7 @@ def _invalid_json_warning(value: bytes | None) -> list[str]:
     if value is not None and value.lstrip().startswith((b"{", b"[")):
         try:
             msgspec.json.decode(value, type=msgspec.Raw)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             return ["the value looks like JSON but is not valid JSON; it will be sent unchanged"]
     return []
 

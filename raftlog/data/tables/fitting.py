@@ -214,7 +214,7 @@ def lacking(rows: pa.Table, target: pa.Schema, widens: bool = False) -> list[pa.
         try:
             if field not in fields:
                 rows.column(field.name).cast(target.field(field.name).type)
-        except (pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError):
+        except pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError:
             fields.append(field)
     return fields
 

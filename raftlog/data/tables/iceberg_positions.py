@@ -300,7 +300,7 @@ def _metadata_files(table: Table) -> Iterator[TableMetadata]:
     for location in filter(None, [table.metadata_location, *earlier]):
         try:
             yield FromInputFile.table_metadata(table.io.new_input(location))
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             return
 
 

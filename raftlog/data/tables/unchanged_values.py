@@ -268,7 +268,7 @@ def _spells_placeholder(items: list[Any]) -> bool:
             pairs = zip(values, _BYTES, strict=True)
             if is_power_of_ten and all(parse(value) == byte * scale for value, byte in pairs):
                 return True
-        except (ArithmeticError, TypeError, ValueError):
+        except ArithmeticError, TypeError, ValueError:
             continue
     return False
 

@@ -79,7 +79,7 @@ def union(first: Sketch, second: Sketch) -> Sketch:
         return with_codes(first, second)
     if isinstance(first, list):
         return with_codes(second, first)
-    return "".join(map(max, first, second))
+    return "".join(map(max, first, second, strict=False))
 
 
 def estimate(sketch: Sketch) -> int:

@@ -87,7 +87,7 @@ class BatchCall:
 
         # If the function has reordered its list, the results could follow either order. That does not matter
         # if they are all empty.
-        is_list_changed = not all(map(is_, inputs, passed))
+        is_list_changed = not all(map(is_, inputs, passed, strict=False))
         if is_list_changed and any(result != [] for result in results):
             position_of = {id(record): at for at, record in enumerate(inputs)}
             positions = [position_of.get(id(record), -1) for record in passed]

@@ -304,7 +304,7 @@ class Mover:
                 if len(topic.partitions) < target:
                     request = AlterTopicRequest(topic.name, target, allow_key_reorder=True)
                     await cluster.call_leader(cluster.metadata_view, request, timeout=CALL_TIMEOUT_S)
-            except (ConfigError, PermissionDenied):
+            except ConfigError, PermissionDenied:
                 await self._cancel_move_if_nothing_has_grown()
                 raise
             await Admin(cluster)._wait_for_partitions(topic.name, target, CALL_TIMEOUT_S)
@@ -332,7 +332,7 @@ class Mover:
                     await self._producer.send(place.topic, b"", headers=_BOUNDARY, partition=place.partition)
             await self._send_progress(range(self._move.target))
 
-    async def _read(self, place: TopicPartition, start: int | None) -> AsyncGenerator[list[Record], None]:
+    async def _read(self, place: TopicPartition, start: int | None) -> AsyncGenerator[list[Record]]:
         """Yield a partition's records up to its present end, and store the marker now and then."""
         end = (await offsets_at(self._cluster, place.topic, OFFSET_LATEST))[place]
         async with aclosing(read_batches(self._cluster, place, start, end, needs_tombstones=True)) as batches:

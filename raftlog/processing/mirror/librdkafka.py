@@ -390,7 +390,7 @@ class LibrdkafkaClient:
                 # still returns a corrupt list. Python's optimized direct calls do not check for that
                 # exception, whereas ``operator.call`` does, and raises it.
                 headers = operator.call(message.headers)
-            except (UnicodeDecodeError, SystemError):
+            except UnicodeDecodeError, SystemError:
                 headers = None
                 self._warn_of_headers(message)
 

@@ -125,7 +125,7 @@ async def committed_in(cluster: ClusterClient, group: str, topic: str) -> Offset
 
 async def _read(
     cluster: ClusterClient, topic: str, starts: Offsets, ends: Offsets | None
-) -> AsyncGenerator[list[Record], None]:
+) -> AsyncGenerator[list[Record]]:
     log_starts = await offsets_at(cluster, topic, OFFSET_EARLIEST)
     if ends is None:
         ends = await offsets_at(cluster, topic, OFFSET_LATEST)

@@ -178,7 +178,7 @@ async def prepare_pipeline(
                 warn_at = None
                 log.warning("group %s: waiting to add or remove a stage: %s", work.pipeline, error)
             await asyncio.sleep(_RETRY_S)
-        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
+        except ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic:
             # The error may only mean that another worker has changed the pipeline in the meantime. Raise it
             # if the pipeline is unchanged, and otherwise plan again.
             if await reshaper.survey() == survey:
@@ -215,7 +215,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
             warnings += await _preview_state(
                 cluster, stages, moving=() if survey is None else survey.growing_stages
             )
-        except (ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic):
+        except ConfigError, StateMismatch, UnknownGroup, UnknownPartition, UnknownTopic:
             # Other workers of the new version may already be adding or removing stages, which can cause this
             # error. Raise it only if the pipeline is unchanged, and otherwise check again.
             if survey is None or await reshaper.survey() == survey:

@@ -128,7 +128,7 @@ class OrderGuard:
     async def _queue_row(self, view: PartitionView) -> QueueRow | None:
         try:
             return await QueuePartition(self._cluster, view, self._group).status()
-        except (IncompatibleVersion, NeedsUpgrade):  # these brokers have no queues
+        except IncompatibleVersion, NeedsUpgrade:  # these brokers have no queues
             return None
 
     async def _committed(self, views: Sequence[PartitionView]) -> dict[int, int]:

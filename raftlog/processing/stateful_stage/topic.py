@@ -744,7 +744,7 @@ async def read_batches(
     end: int,
     *,
     needs_tombstones: bool = False,
-) -> AsyncGenerator[list[Record], None]:
+) -> AsyncGenerator[list[Record]]:
     """Yield the committed records of a partition from ``start``, or from its beginning, up to ``end``.
 
     Raises:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import heappop, heappush
-from typing import Final, TypeVar
-
-T = TypeVar("T", int, bytes)
+from typing import Final
 
 _BULK_SHARE: Final = 8
 """The threshold for changing a heap in bulk. If an operation affects at least ``1 / _BULK_SHARE`` of the
@@ -97,7 +95,7 @@ class TimerQueue:
         return addresses if isinstance(addresses, list) else [addresses]
 
 
-def _in_order(heap: list[T]) -> Iterator[T]:
+def _in_order[T: (int, bytes)](heap: list[T]) -> Iterator[T]:
     """Yield a heap's elements lazily in sorted order, without modifying or copying the heap."""
     frontier = [(heap[0], 0)] if heap else []
     while frontier:

@@ -143,7 +143,7 @@ class Folder(ABC):
         """Return the run's changes and keep its early results. Return None if a record might fail."""
         try:
             changes = self._changes(columns, run)
-        except (OverflowError, ValueError):
+        except OverflowError, ValueError:
             return None
         if changes is not None and self._window.batches_results:
             entries = chain.from_iterable(change.entries.items() for change in changes)

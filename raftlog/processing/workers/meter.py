@@ -99,7 +99,7 @@ async def _count_offsets(cluster: ClusterClient, views: list[PartitionView]) -> 
     finder = OffsetFinder(cluster)
     starts = await finder.find_each(views, OFFSET_EARLIEST)
     ends = await finder.find_each(views, OFFSET_LATEST)
-    return sum(map(offsets_between, starts, ends))
+    return sum(map(offsets_between, starts, ends, strict=False))
 
 
 def _useful_workers_max(work: Work, partition_counts: list[int]) -> int:

@@ -93,7 +93,7 @@ class Processing(ABC):
         self._was_interrupted = True
         try:
             self._stop(INTERRUPTED_STOP_S)
-        except (RequestTimeout, KeyboardInterrupt):
+        except RequestTimeout, KeyboardInterrupt:
             self._was_cancelled = True
             self._end()
             log.warning("group %s: cancelled the workers that had not stopped yet", self._work.pipeline)

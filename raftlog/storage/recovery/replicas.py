@@ -404,7 +404,7 @@ async def _first_conf(
     assert snapshots.newest is not None
     try:
         oldest = await read_snapshot(disk, spec.replica_id, index)
-    except (DamagedData, FileNotFoundError):
+    except DamagedData, FileNotFoundError:
         snapshots.damaged.add(index)
         oldest = snapshots.newest
     return oldest.index, oldest.conf

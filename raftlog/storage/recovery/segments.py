@@ -417,7 +417,7 @@ async def _usable_summary(
     index_path = path.removesuffix(".seg") + ".idx"
     try:
         summary = await read_summary(disk, index_path)
-    except (FileNotFoundError, DamagedData):
+    except FileNotFoundError, DamagedData:
         return None  # The index file is optional, because the segment holds the same information.
     owner = summary.replica_id, summary.base_index, summary.base_offset
     # A mismatch means that the disk wrote another segment's index here.

@@ -252,7 +252,7 @@ class DamageRegistry:
                 log_starts_after_it = index == log.first_index - 1 > 0
                 if index in log.snapshots or log_starts_after_it:
                     await read_snapshot(self._disk, replica_id, index)
-            except (FileNotFoundError, DamagedData):
+            except FileNotFoundError, DamagedData:
                 return BrokenSnapshot.at(log.spec, (index,))
             known.discard(index)
         if not known:
@@ -531,7 +531,7 @@ class DamageRegistry:
         if log is not None and log.first_index <= index <= log.last_index:
             try:
                 entries = await log.entries(index, log.last_index + 1, bytes_max)
-            except (DamagedData, StorageFailed):
+            except DamagedData, StorageFailed:
                 pass  # The undamaged parts of the files may still have these entries.
             else:
                 return run_from_entries(entries, index, prev_crc, bytes_max)

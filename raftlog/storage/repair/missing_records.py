@@ -79,7 +79,7 @@ async def load_missing(disk: Disk) -> dict[int, tuple[MissingRecords, ...]]:
     """Return the permanently lost ranges of each replica, by replica id."""
     try:
         return await read_missing(disk)
-    except (FileNotFoundError, DamagedData):
+    except FileNotFoundError, DamagedData:
         return {}  # Ignoring the list of lost ranges is safe, because readers will find the damage again.
 
 
@@ -372,7 +372,7 @@ async def _indexed_crcs(disk: Disk, segment: Segment) -> dict[int, int]:
     """Return the entry CRCs that the segment's index file records, by log index."""
     try:
         _, index = await read_index(disk, segment.index_path)
-    except (FileNotFoundError, DamagedData):
+    except FileNotFoundError, DamagedData:
         return {}
     if index.first != (segment.base_index, segment.prev_crc):
         return {}  # The index file belongs to another segment.

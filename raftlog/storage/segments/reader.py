@@ -207,7 +207,7 @@ class SegmentReader:
         if index is None:
             try:
                 _, index = await read_index(self._disk, segment.index_path)
-            except (FileNotFoundError, DamagedData):
+            except FileNotFoundError, DamagedData:
                 index = None
             if index is None or index.first != (segment.base_index, segment.prev_crc):
                 # The index file is missing, is damaged, or belongs to another segment.

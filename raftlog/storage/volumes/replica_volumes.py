@@ -133,7 +133,7 @@ class ReplicaVolumes:
             volumes = await self._reader.read_bundle(self._spec.replica_id, entry)
         return volumes[position_of(volumes, start) :]
 
-    async def walk(self, entries: Sequence[Volume], start: int) -> AsyncGenerator[Volume, None]:
+    async def walk(self, entries: Sequence[Volume], start: int) -> AsyncGenerator[Volume]:
         """Yield the volume files in ``entries`` that end after the offset ``start``.
 
         Each bundle (an index of many volume files) is replaced with its files. Raises the same errors as

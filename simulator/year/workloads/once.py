@@ -37,7 +37,7 @@ class Once(Workload):
             try:
                 async with log.once(value.decode()) as txn:
                     await txn.send(OUTPUTS, value, key=self.name.encode())
-            except (CommitInDoubt, ProducerFenced, TransactionAborted):
+            except CommitInDoubt, ProducerFenced, TransactionAborted:
                 if not self.site.is_disturbed:
                     raise
             else:

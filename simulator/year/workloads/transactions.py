@@ -46,7 +46,7 @@ class Transactions(Workload):
             async with asyncio.timeout(None) as timeout, self.producer.transaction() as transaction:
                 await (await transaction.send(_TOPIC, value))
                 timeout.reschedule(asyncio.get_running_loop().time())
-        except (TimeoutError, TransactionAborted):
+        except TimeoutError, TransactionAborted:
             with suppress(AlreadyCommitted):
                 await self._write(value, commit=True)
 

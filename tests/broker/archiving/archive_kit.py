@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -358,7 +358,6 @@ class Kept(Host):
 # -- cuts ----------------------------------------------------------------------------------------------------
 
 FOLDER = "folder/sim"
-T = TypeVar("T")
 
 
 class Cutting(Host):
@@ -428,7 +427,7 @@ class StillBucket(SimBucket):
         yield [ListedObject(name.removeprefix(self._folder), 0, 0) for name in names]
 
 
-def at_once(work: Coroutine[Any, Any, T]) -> T:
+def at_once[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that never suspends, and return its result."""
     try:
         work.send(None)

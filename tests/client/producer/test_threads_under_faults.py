@@ -125,7 +125,7 @@ class Clients:
             outcome.is_committed = True
         except CommitInDoubt:
             outcome.is_committed = find_outcome(txn)
-        except (GivenUp, RaftlogError):
+        except GivenUp, RaftlogError:
             pass
         return running
 

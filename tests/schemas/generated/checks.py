@@ -69,7 +69,7 @@ def _matches(cell: Any, expected: Any) -> bool:
     if isinstance(expected, dict) and isinstance(cell, dict):
         return cell.keys() == expected.keys() and all(_matches(cell[key], expected[key]) for key in cell)
     if isinstance(expected, list) and isinstance(cell, list):
-        return len(cell) == len(expected) and all(map(_matches, cell, expected))
+        return len(cell) == len(expected) and all(map(_matches, cell, expected, strict=False))
     return bool(cell == expected)
 
 

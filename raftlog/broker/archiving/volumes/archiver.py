@@ -395,7 +395,7 @@ class PartitionArchiving:
             try:
                 for volume, data in copies:
                     await archive.store_volume(self._log.spec, volume, *data)
-            except (ArchiveUnavailable, ArchiveRefused):
+            except ArchiveUnavailable, ArchiveRefused:
                 self._backoff_ms = min(max(2 * self._backoff_ms, PAUSE_MS), PAUSE_MS_MAX)
                 self._backoff_until_ms = self._host.now_ms() + self._backoff_ms
                 raise
