@@ -398,7 +398,7 @@ class SimLoop(asyncio.BaseEventLoop):
     ) -> Task[T]:
         if eager_start:
             coro.close()
-            raise NotImplementedError("the simulator cannot start a task eagerly")
+            raise ValueError("the simulator cannot start a task eagerly")
         if self._burying or self.is_closed():
             coro.close()
             raise RuntimeError("the simulation has ended")
