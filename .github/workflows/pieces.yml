@@ -28,7 +28,7 @@ jobs:
       - uses: actions/setup-java@v5
         with:
           distribution: temurin
-          java-version: "17"
+          java-version: "25"
       # The runner has Docker's own containerd and runc, whose package conflicts with Ubuntu's.
       - name: Install the programs that the rigs need, and those without which tests are skipped
         run: |

@@ -41,6 +41,8 @@ from raftlog.storage.config import ReplicaSpec
 
 _IMPLICIT_ADD_OFFSETS_VERSION: Final = 5
 """The first version of TxnOffsetCommit in which the broker adds the group to the transaction (KIP-890)."""
+_GENERATION_VERSION: Final = 3
+"""The first version of TxnOffsetCommit that has the generation of the group's member."""
 _LOAD_IN_PROGRESS_VERSION: Final = 2
 """The first version of TxnOffsetCommit whose clients all retry after COORDINATOR_LOAD_IN_PROGRESS."""
 
@@ -71,7 +73,7 @@ async def txn_offset_commit(session: Session, request: Any) -> Any:
     version = request.__version__
     # Old versions have no generation. As in Kafka, -1 (the value of LEAVE_EPOCH) means that the client does
     # not claim to be a member.
-    generation = getattr(request, "generation_id", LEAVE_EPOCH)
+    generation = request.generation_id_or_member_epoch if version >= _GENERATION_VERSION else LEAVE_EPOCH
     # Before KIP-890, the producer adds the group to the transaction itself, which the second argument says.
     transaction = KafkaTransaction(request.transactional_id, version < _IMPLICIT_ADD_OFFSETS_VERSION)
     identity = Identity(request.producer_id, request.producer_epoch)

@@ -109,7 +109,7 @@ class GroupMember(ABC):
         await self._commit(
             "txn_offset_commit",
             offsets,
-            generation_id=self.generation,
+            generation_id_or_member_epoch=self.generation,
             transactional_id=transactional_id,
             producer_id=producer_id,
             producer_epoch=epoch,

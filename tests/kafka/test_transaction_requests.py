@@ -123,9 +123,9 @@ class Producer:
         topics = [
             {"name": self.topic, "partitions": [{"partition_index": 0, "committed_offset": offset}]},
         ]
-        names = {"transactional_id": self.topic, "group_id": self.topic, "generation_id": -1}
-        if version < 3:
-            del names["generation_id"]
+        names = {"transactional_id": self.topic, "group_id": self.topic}
+        if version >= 3:
+            names["generation_id_or_member_epoch"] = -1
         answer = self.client.ask("txn_offset_commit", version, **names, **self.identity, topics=topics)
         return answer.topics[0].partitions[0].error_code
 

@@ -24,6 +24,8 @@ NEWER_PYTHON = CACHE / f"python-after-{_PYTHON_PATCH}"
 """A later patch release of the hosts' Python, for the test that updates Python."""
 OTHER_RAY = "2.60.0"
 """A second version of Ray, for the test that changes the version."""
+_EARLIER_KIO = "kio<0.7"
+"""What the releases up to 1.8.0 require, for the tests that install them."""
 
 _PACKAGES = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,git,netbase,zsh,cron"
 DEBIAN = CACHE / f"debian-{hashlib.sha256((_PACKAGES + _PYTHON_PATCH).encode()).hexdigest()[:8]}"
@@ -59,7 +61,7 @@ def prepare() -> None:
             download += [f"--python-version={_PYTHON_MINOR}", "--only-binary=:all:"]
             project = f"{ROOT}[data,kafka,archive,deployments]"
             run(*download, "-c", constraints, project, "boto3", "hatchling", "setuptools")
-            run(*download, "--no-deps", f"ray=={OTHER_RAY}")
+            run(*download, "--no-deps", f"ray=={OTHER_RAY}", _EARLIER_KIO)
             (draft / stamp.name).touch()
 
 
