@@ -31,6 +31,7 @@ Serializer: TypeAlias = Callable[[Any], bytes]
 Deserializer: TypeAlias = Callable[[bytes], Any]
 
 T = TypeVar("T")
+ModelT = TypeVar("ModelT", bound="BaseModel")
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +121,7 @@ string: Final[Serde[str]] = Serde(str.encode, _decode_text)
 """A serde for strings, encoded as UTF-8."""
 
 
-def pydantic[ModelT: BaseModel](model: type[ModelT]) -> Serde[ModelT]:
+def pydantic(model: type[ModelT]) -> Serde[ModelT]:  # noqa: UP047 (ModelT is a released name)
     """Return a serde that stores instances of a pydantic model as JSON.
 
     It writes what ``model_dump_json()`` returns, and reads each field by its alias or its name. It logs a
