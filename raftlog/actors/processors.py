@@ -25,7 +25,7 @@ from raftlog.actors.ray_connection import attach_or_start_ray
 from raftlog.actors.uv_hook import check_workers_can_start
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import Closed, RequestTimeout
+from raftlog.errors import Closed, ConfigError, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.calling.caller import Caller, NeedsMainThread
 from raftlog.processing.failures.evidence import Findings
@@ -137,7 +137,15 @@ class ActorWorker:
         names = ("num_cpus", "num_gpus", "resources", "accelerator_type")
         needed = [f"{name}={options[name]!r}" for name in names if options.get(name)]
         self.resources = ", ".join(needed) or "a node that matches its options"
-        self._actor: Actor = ProcessorActor.options(**options).remote(log, work, function)
+        try:
+            self._actor: Actor = ProcessorActor.options(**options).remote(log, work, function)
+        except NameError as error:
+            # Ray evaluates the annotations of each function and class that it pickles by value.
+            raise ConfigError(
+                f"Ray cannot send fn to the workers: {error}",
+                hint="if an annotation uses that name, import the name at run time too, or begin the "
+                "module with `from __future__ import annotations`",
+            ) from error
 
     def _check_ray(self) -> None:
         """Raise Closed after ``ray.shutdown()``, because any further call would start a new Ray instance."""

@@ -71,6 +71,24 @@ def test_a_pipeline_runs_in_the_calling_process_until_the_end(log: raftlog.Log) 
     until("each group has written its results", lambda: came_out(log, "fewer").total() == 100)
 
 
+def test_an_annotation_that_ray_cannot_evaluate_is_explained(log: raftlog.Log) -> None:
+    source = "def copy(record: Record): return record.value"
+
+    def process(text: str) -> None:
+        names = {"__name__": "__main__"}
+        exec(compile(text, "script.py", "exec", dont_inherit=True), names)
+        log.process("annotated", "copied", "copying", names["copy"], workers=2, until="end").wait()
+
+    for topic in ("annotated", "copied"):
+        log.create_topic(topic, partitions=4)
+    fill(log, "annotated", 0, 4)
+    with pytest.raises(ConfigError, match=r"(?s)'Record' is not defined.*from __future__ import annotations"):
+        process(source)
+
+    process(f"from __future__ import annotations\n{source}")
+    assert came_out(log, "copied") == came_out(log, "annotated")
+
+
 def test_the_error_that_ends_a_worker_is_raised(log: raftlog.Log) -> None:
     log.create_topic("some", exist_ok=True)
     processing = log.process("some", "nowhere", "i", make_function(), workers=2)
