@@ -51,10 +51,11 @@ class TaskStateQueries:
         """
         view = partition_of(topic, task.partition)
         asked: asyncio.Future[TaskReport | None] = asyncio.get_running_loop().create_future()
-        if view not in self._pending:
-            self._pending[view] = []
+        is_asking = view in self._pending
+        # Add the query first. With asyncio's eager task factory, the new task looks for queries at once.
+        self._pending.setdefault(view, []).append((task.offset, asked))
+        if not is_asking:
             self._cluster.spawn(self._ask_leader(view))
-        self._pending[view].append((task.offset, asked))
 
         report = await asked
         if report is not None and not report.task.state:
