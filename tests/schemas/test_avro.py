@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import pickle
 import struct
 from decimal import Context, Decimal
@@ -44,6 +45,9 @@ def test_values_are_decoded_in_bulk(subject: Fixture, monkeypatch: pytest.Monkey
     assert decode(pickle.loads(pickle.dumps(schema)), *values).columns.equals(columns)
 
 
+LOWEST_OF_A_SIZE = [-(2 ** (8 * size - 1)) for size in range(1, 16)]
+"""fastavro writes these decimals with one byte more than they need, which has the same meaning."""
+
 kinds: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
     "int": ("int", st.integers(-(2**31), 2**31 - 1)),
     "long": (["null", "long"], st.none() | st.integers(-(2**63), 2**63 - 1)),
@@ -54,9 +58,9 @@ kinds: dict[str, tuple[Any, st.SearchStrategy[Any]]] = {
     "bytes": (["bytes"], st.binary(max_size=5)),
     "decimal": (
         {"type": "bytes", "logicalType": "decimal", "precision": 38, "scale": 2},
-        st.integers(-(10**38) + 1, 10**38 - 1).map(
-            lambda number: Decimal(number).scaleb(-2, Context(prec=40))
-        ),
+        st.integers(-(10**38) + 1, 10**38 - 1)
+        .filter(lambda number: number not in LOWEST_OF_A_SIZE)
+        .map(lambda number: Decimal(number).scaleb(-2, Context(prec=40))),
     ),
     "fixed": (
         {"type": "fixed", "name": "F", "size": 5, "logicalType": "decimal", "precision": 9, "scale": 0},
@@ -85,6 +89,13 @@ def test_columns_are_written_as_fastavro_writes_each_row(rows: list[dict[str, An
     schema = fastavro.parse_schema(record(**{name: kind for name, (kind, _) in kinds.items()}), expand=True)
     columns = pa.array(rows, column_of(schema).type)
     assert avro_of(columns, schema).to_pylist() == [written(0, schema, row)[5:] for row in rows]
+
+
+def test_fastavro_reads_the_lowest_decimal_of_each_size() -> None:
+    schema = fastavro.parse_schema(record(decimal=kinds["decimal"][0]), expand=True)
+    rows = [{"decimal": Decimal(number).scaleb(-2, Context(prec=40))} for number in LOWEST_OF_A_SIZE]
+    values = avro_of(pa.array(rows, column_of(schema).type), schema).to_pylist()
+    assert [fastavro.schemaless_reader(io.BytesIO(value), schema) for value in values] == rows
 
 
 def test_bad_value_affects_only_its_own_row(subject: Fixture) -> None:
