@@ -42,12 +42,12 @@ class Programs:
     Args:
         folder: The folder for the programs' settings and output.
         name: The name of the folder in ``clients``.
-        versions: Properties to set in that folder's pom.xml.
+        versions: Properties to set in that folder's pom.xml, and optionally the version of the ``jdk``.
     """
 
     def __init__(self, folder: Path, name: str = "kafka_programs", **versions: str) -> None:
         self._folder = folder
-        self._built = build(name, **versions)[0]
+        self._built, (self._java, *_) = build(name, **versions)
 
     def write(self, name: str, settings: Mapping[str, object]) -> Path:
         """Write a file with settings, and return its path."""
@@ -60,7 +60,7 @@ class Programs:
     ) -> AbstractContextManager[subprocess.Popen[bytes]]:
         """Run a main class, and kill its process at the end."""
         class_path = f"{self._built}/jars/*:{self._built}"
-        command = ["java", *BRIEF, *java_options, "-cp", class_path, main, *arguments]
+        command = [self._java, *BRIEF, *java_options, "-cp", class_path, main, *arguments]
         return running(command, self._folder / f"{main}.txt")
 
 

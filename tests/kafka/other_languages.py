@@ -9,6 +9,8 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import json
+import os
+import re
 import shutil
 import subprocess
 import sys
@@ -22,34 +24,58 @@ import pytest
 from platformdirs import user_cache_path
 
 SOURCES = Path(__file__).parent / "clients"
+OLD_JAVA = "17"
+"""The version of Java for old releases of Flink and of Kafka's client, which predate Java 25."""
+JDKS = Path("/usr/lib/jvm")
 
 
-def _npm(folder: Path) -> list[str]:
-    _run(folder, "npm", "install", "--silent", "--no-audit", "--no-fund", "--no-package-lock")
+def _npm(_source: Path, folder: Path) -> list[str]:
+    # Without --engine-strict, npm only warns if Node.js is older than package.json requires.
+    options = "--engine-strict", "--loglevel=error", "--no-audit", "--no-fund", "--no-package-lock"
+    _run(folder, "npm", "install", *options)
     return ["node", "client.js"]
 
 
-def _go(folder: Path) -> list[str]:
+def _go(_source: Path, folder: Path) -> list[str]:
     _run(folder, "go", "build", "-o", "client", ".")
     return ["./client"]
 
 
-def _maven(folder: Path, **properties: str) -> list[str]:
+def find_jdk(version: str) -> Path:
+    """Return the folder of the JDK with this major version, or fail the test if there is none."""
+    variable = f"JAVA{version}_HOME"
+    chosen = os.environ.get(variable)
+    for home in [Path(chosen)] if chosen else sorted(JDKS.glob("*")):
+        release = home / "release"
+        is_jdk = release.exists() and (home / "bin" / "javac").exists()
+        if is_jdk and re.search(rf'^JAVA_VERSION="{version}\b', release.read_text(), re.MULTILINE):
+            return home
+    pytest.fail(
+        f"this program needs JDK {version}, which was not found in {chosen or JDKS}: install it "
+        f"(on Debian, openjdk-{version}-jdk-headless), or set {variable} to its folder",
+        pytrace=False,
+    )
+
+
+def _maven(source: Path, folder: Path, jdk: str | None = None, **properties: str) -> list[str]:
     """Download the jars and compile the programs, unless an earlier run has done so for the same sources."""
-    sources = sorted(folder.glob("*.java"))
+    java, javac = (str(find_jdk(jdk) / "bin" / name) if jdk else name for name in ("java", "javac"))
+    sources, parent = sorted(folder.glob("*.java")), SOURCES / "pom.xml"
     digest = hashlib.sha256(
-        b"".join(each.read_bytes() for each in (folder / "pom.xml", *sources))
+        b"".join(each.read_bytes() for each in (parent, folder / "pom.xml", *sources))
     ).hexdigest()
     stamp = folder / "built"
     if not stamp.exists() or stamp.read_text() != digest:
         stamp.unlink(missing_ok=True)
         shutil.rmtree(folder / "jars", ignore_errors=True)  # Remove the jars of other versions.
         defined = (f"-D{name}={value}" for name, value in properties.items())
-        _run(folder, "mvn", "-B", "-q", "dependency:copy-dependencies", "-DoutputDirectory=jars", *defined)
+        # Maven runs in the source folder, because only there does it find the parent pom.
+        goals = "validate", "dependency:copy-dependencies"
+        _run(source, "mvn", "-B", "-q", *goals, f"-DoutputDirectory={folder / 'jars'}", *defined)
         if sources:
-            _run(folder, "javac", "-proc:none", "-cp", "jars/*", *(each.name for each in sources))
+            _run(folder, javac, "-proc:none", "-cp", "jars/*", *(each.name for each in sources))
         stamp.write_text(digest)
-    return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", "jars/*:.", "Client"]
+    return [java, "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", "jars/*:.", "Client"]
 
 
 BUILD: dict[str, tuple[str, Callable[..., list[str]]]] = {
@@ -82,13 +108,17 @@ def _cache_folder(name: str) -> Iterator[Path]:
 
 @cache
 def build(name: str, **versions: str) -> tuple[Path, list[str]]:
-    """Build a client, and return its folder and command. ``versions`` are properties of its pom.xml."""
+    """Build a client, and return its folder and command.
+
+    ``versions`` are properties of its pom.xml, except for ``jdk``, which selects another version of Java
+    than the one on the PATH.
+    """
     tool, make = BUILD[name]
     if shutil.which(tool) is None:
         pytest.skip(f"{name} needs {tool}")
     with _cache_folder("-".join((name, *versions.values()))) as folder:
         shutil.copytree(SOURCES / name, folder, dirs_exist_ok=True)
-        return folder, make(folder, **versions)
+        return folder, make(SOURCES / name, folder, **versions)
 
 
 @cache

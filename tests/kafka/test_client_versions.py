@@ -18,12 +18,13 @@ import pytest
 from waiting import until
 
 from raftlog.testing import LocalCluster
-from tests.kafka.other_languages import SOURCES, build, python_with
+from tests.kafka.other_languages import OLD_JAVA, SOURCES, build, python_with
 from tests.kafka.record_clients import read_raftlog
 
 pytestmark = pytest.mark.slow
 
-JAVA = ["2.1.1", "2.8.2", "3.4.0", "3.9.1", "4.4.0"]
+OLD_JAVA_CLIENTS = ["2.1.1", "2.8.2", "3.4.0", "3.9.1"]
+JAVA = [*OLD_JAVA_CLIENTS, "4.4.0"]
 LIBRDKAFKA = ["1.8.2", "2.0.2", "new"]
 """The librdkafka releases to test, where "new" is the installed confluent-kafka. Releases before 1.8 need
 version 0 of ListOffsets to consume, which Kafka 4 does not serve either.
@@ -43,7 +44,8 @@ class Program:
         library, _, version = name.partition("-")
         self._folder: Path = SOURCES / "librdkafka_versions"
         if library == "java":
-            self._folder, self._command = build("java_versions", kafka=version)
+            jdk = {"jdk": OLD_JAVA} if version in OLD_JAVA_CLIENTS else {}
+            self._folder, self._command = build("java_versions", kafka=version, **jdk)
         elif version == "new":
             self._command = [sys.executable, "client.py"]
         else:  # The old releases have no wheels for recent versions of Python.

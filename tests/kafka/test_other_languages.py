@@ -20,7 +20,7 @@ PARTITIONS = 3
 COUNT = 100
 COMPRESSIONS = {
     "kafkajs": ["none", "gzip", "snappy"],
-    "platformatic": ["none", "gzip"],
+    "platformatic": ["none", "gzip", "snappy", "lz4", "zstd"],
     "franz_go": ["none", "gzip", "snappy", "lz4", "zstd"],
     "kafka_go": ["none", "gzip", "snappy", "lz4", "zstd"],
     "sarama": ["none", "gzip", "snappy", "lz4", "zstd"],
@@ -94,12 +94,9 @@ def test_other_clients_and_native_clients_read_the_same_records(
 
 
 @pytest.fixture
-def own_cluster(name: str) -> Iterator[LocalCluster]:
+def own_cluster() -> Iterator[LocalCluster]:
     """A cluster for one test. In the shared one, the handovers after a restart would disturb later tests."""
-    # For Platformatic, leadership does not return to a restarted broker. That client asks for the new leader
-    # only once, and would hang if the broker that it asks had not yet learned of the handover.
-    config = {"preferred_leader_after_ms": 3_600_000} if name == "platformatic" else {}
-    with LocalCluster(brokers=3, kafka=True, config=config) as cluster:
+    with LocalCluster(brokers=3, kafka=True) as cluster:
         yield cluster
 
 
@@ -107,25 +104,16 @@ def test_leader_dies_while_other_clients_write(own_cluster: LocalCluster, name: 
     cluster, client = own_cluster, Client(name, own_cluster.kafka_servers)
     topic, count = f"{name}-killed", 5_000
     cluster.log.create_topic(topic, partitions=1)
-
-    def find_leader():
-        return cluster.log.describe_topic(topic).partitions[0].leader
-
     with client.start("write", topic, "none", count) as writer, cluster.log.consumer(topic) as consumer:
         while consumer.position((topic, 0)) < count // 10:
             consumer.poll(timeout=1)
             assert writer.poll() is None
-        leader = find_leader()
+        leader = cluster.log.describe_topic(topic).partitions[0].leader
         cluster.kill_broker(leader)
         try:
-            # Platformatic's idempotent producer looks for the new leader only once the old one is back.
-            if name == "platformatic":
-                until("another broker leads", lambda: find_leader() not in (leader, None))
-            else:
-                assert writer.wait(PATIENCE_S) == 0
+            assert writer.wait(PATIENCE_S) == 0
         finally:
             cluster.restart_broker(leader)
-        assert writer.wait(PATIENCE_S) == 0
     values = [each["value"] for each in read_native(cluster, topic)]
     if name == "kafka_go":  # Its producer is not idempotent.
         values = list(dict.fromkeys(values))

@@ -351,10 +351,7 @@ def test_security_requests_need_a_cluster_permission(cluster: LocalCluster, clie
 def test_apache_kafkas_own_tools(cluster: LocalCluster) -> None:
     """The test runs the classes behind kafka-acls.sh and kafka-configs.sh."""
     to = "--bootstrap-server", cluster.kafka_servers
-    acls, configs = (
-        tool("java", "org.apache.kafka.tools.AclCommand"),
-        tool("kafka_programs", "kafka.admin.ConfigCommand"),
-    )
+    acls, configs = tool("AclCommand"), tool("ConfigCommand")
     acls(
         *to, "--add", "--allow-principal", "User:ann", "--consumer", "--topic", "orders", "--group", "billing"
     )
@@ -398,12 +395,12 @@ def test_apache_kafkas_own_tools(cluster: LocalCluster) -> None:
     assert cluster.log.describe_security().users == []
 
 
-def tool(build_of: str, main: str) -> Callable[..., str]:
+def tool(name: str) -> Callable[..., str]:
     """Return a function that runs one of Apache Kafka's command-line tools and returns its output."""
-    folder, _ = build(build_of)
+    folder, _ = build("java")
 
     def run(*arguments: str) -> str:
-        command = ["java", *BRIEF, "-cp", f"{folder}/jars/*", main, *arguments]
+        command = ["java", *BRIEF, "-cp", f"{folder}/jars/*", f"org.apache.kafka.tools.{name}", *arguments]
         done = subprocess.run(command, capture_output=True, text=True)
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout

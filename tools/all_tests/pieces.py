@@ -30,7 +30,7 @@ SEEDS_PER_PIECE: Final = 25
 PLANTED_PARTS: Final = 12
 FUZZ_PARTS: Final = 3
 SOAK_MINUTES: Final = 60
-KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.2", "flink-event-time", "spark", "debezium", "quix")
+KAFKA_APPLICATIONS: Final = ("flink-1.20", "flink-2.3", "flink-event-time", "spark", "debezium", "quix")
 SHORT_RUNS: Final = {
     "kubernetes": "test_1_installation or last_release",
     "machines": "names_each_machine or commands_in_the_header or last_release",

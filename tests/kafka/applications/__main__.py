@@ -3,8 +3,9 @@
     python -m tests.kafka.applications [NAME...] [-- PYTEST_OPTION...]
 
 The applications are installed from Maven Central and PyPI into the user's cache, which takes about 1 GB. The
-tests need Java 17, Maven and PostgreSQL's server. Their files are not named ``test_*.py``, so that pytest
-collects them only through this command.
+tests need Java 25, Maven 3.10 and PostgreSQL's server. Flink 1.20 also needs JDK 17, in /usr/lib/jvm or in
+``JAVA17_HOME``. The tests' files are not named ``test_*.py``, so that pytest collects them only through this
+command.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ import pytest
 
 TESTS = {
     "flink-1.20": "flink.py::TestFlink1",
-    "flink-2.2": "flink.py::TestFlink2",
+    "flink-2.3": "flink.py::TestFlink2",
     "flink-event-time": "flink_event_time.py",
     "spark": "spark.py",
     "debezium": "debezium.py",
@@ -37,7 +38,7 @@ def main() -> int:
     if unknown := [name for name in names if name not in TESTS]:
         parser.error(f"expected some of {', '.join(TESTS)}, got {', '.join(unknown)}")
     if set(names) != {"quix"} and shutil.which("mvn") is None:
-        parser.error("mvn was not found: install Maven and Java 17")
+        parser.error("mvn was not found: install Maven 3.10 and Java 25")
     tests = [str(Path(__file__).parent / TESTS[name]) for name in names]
     return pytest.main(["-v", *tests, *sys.argv[len(own) + 2 :]])
 

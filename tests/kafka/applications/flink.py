@@ -11,6 +11,7 @@ from waiting import until
 from raftlog.testing import LocalCluster
 from tests.kafka.kafka_programs import Programs
 from tests.kafka.live_topics import SOURCE, TARGET, by_partition, feed_numbers, follow, kill_each_broker
+from tests.kafka.other_languages import OLD_JAVA
 
 OPTIONS = {
     "execution.checkpointing.interval": "1s",
@@ -100,8 +101,8 @@ class FlinkTests:
 class TestFlink1(FlinkTests):
     """Flink 1.20, whose Kafka connector uses version 3.4.0 of the Java client."""
 
-    versions: ClassVar = {"flink": "1.20.5", "connector": "3.3.0-1.20"}
+    versions: ClassVar = {"flink": "1.20.5", "connector": "3.3.0-1.20", "jdk": OLD_JAVA}
 
 
 class TestFlink2(FlinkTests):
-    versions: ClassVar = {"flink": "2.2.1", "connector": "5.0.0-2.2"}
+    versions: ClassVar = {"flink": "2.3.0", "connector": "5.0.0-2.2"}

@@ -31,7 +31,7 @@ def run_flink(folder: Path, cases: dict[str, Case]) -> None:
         (folder / name).write_text(
             "".join(f"{' '.join(map(str, each))}\n" for each in (first, *case.events()))
         )
-    programs = Programs(folder, "flink_event_time", flink="2.2.1")
+    programs = Programs(folder, "flink_event_time", flink="2.3.0")
     with programs.start("EventTime", *cases, java_options=["-Xmx1g"]) as process:
         assert process.wait() == 0, (folder / "EventTime.txt").read_text()
 
@@ -50,7 +50,7 @@ def results_of_flink(path: Path, case: Case) -> Results:
         else:
             rows.append((kind, *(None if each == "null" else int(each) for each in words)))
     if case.kind == "as_of":
-        # Flink 2.2 joins a late record with whichever version of the table it still has. FLINK-39719 makes
+        # Flink 2.3 joins a late record with whichever version of the table it still has. FLINK-39719 makes
         # later releases drop such a record, and raftlog's join writes it to the topic for late records.
         late = {row[2] for row in rows if row[0] == "late"}
         rows = [row for row in rows if row[0] == "late" or row[1] not in late]

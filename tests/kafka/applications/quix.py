@@ -13,7 +13,7 @@ from tests.kafka.other_languages import SOURCES, python_with
 
 
 def test_sums_are_right_while_brokers_and_the_program_die(cluster: LocalCluster, tmp_path: Path) -> None:
-    python, program = python_with("quixstreams==3.28.1"), SOURCES / "quix" / "running_sums.py"
+    python, program = python_with("quixstreams==3.28.2"), SOURCES / "quix" / "running_sums.py"
 
     def start(state_directory: str):
         command = [python, program, cluster.kafka_servers, SOURCE, TARGET, state_directory]

@@ -1,9 +1,12 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>raftlog.tests</groupId>
+  <parent>
+    <groupId>raftlog.tests</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+  </parent>
   <artifactId>java-versions</artifactId>
-  <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
     <!-- The test sets the property kafka. -->
@@ -15,7 +18,7 @@
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>${slf4j}</version>
     </dependency>
   </dependencies>
 </project>

@@ -1,41 +1,44 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>raftlog.tests</groupId>
+  <parent>
+    <groupId>raftlog.tests</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+  </parent>
   <artifactId>kafka-programs</artifactId>
-  <version>1</version>
   <packaging>pom</packaging>
   <dependencies>
     <!-- Kafka Streams, Connect with its connectors for files, MirrorMaker 2, and a broker to copy from -->
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka-streams</artifactId>
-      <version>4.2.0</version>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-runtime</artifactId>
-      <version>4.2.0</version>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-file</artifactId>
-      <version>4.2.0</version>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>connect-mirror</artifactId>
-      <version>4.2.0</version>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka_2.13</artifactId>
-      <version>4.2.0</version>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>${slf4j}</version>
     </dependency>
   </dependencies>
 </project>
