@@ -28,7 +28,7 @@ def rest(folder: Path) -> Iterator[Catalog]:
     if shutil.which("mvn") is None:
         pytest.skip("there is no Maven here")
     jars = folder / "jars.txt"
-    fetch = ["mvn", "-B", "-q", "dependency:build-classpath", f"-Dmdep.outputFile={jars}"]
+    fetch = ["mvn", "-B", "-q", "validate", "dependency:build-classpath", f"-Dmdep.outputFile={jars}"]
     subprocess.run(fetch, cwd=SERVER, check=True)
     port = s3_servers.free_port()
     java = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", jars.read_text()]
