@@ -35,9 +35,10 @@ READY  := .venv/.ready
 BUT_TABLES := data,metrics,serve,kafka,console,archive,mirror,schemas,deployments
 EXTRAS := $(BUT_TABLES),tables,test,lint,docs,release,examples
 BENCH  := .venv/.ready-bench
-NATS   := 2.15.3
-QUIX   := 3.28.1
+NATS   := 2.15.4
+QUIX   := 3.28.2
 BYTEWAX := 0.21.1
+BYTEWAX_PYTHON := 3.12
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
 LOWEST := .venv/floors
 NEWEST := .venv/newest
@@ -308,7 +309,7 @@ machines: $(READY)  ## Run `ray up cluster.yaml` on hosts with sshd and systemd,
 	$(SAY) "pytest: cluster.yaml on test hosts"
 	@$(NO_RAY) $(PYTEST) -s -x -m machines tests/machines $(ARGS)
 
-kafka-apps: $(READY)  ## Run Flink, Spark, Debezium and Quix Streams, with broker kills (needs Java 17, Maven and PostgreSQL; ARGS=)
+kafka-apps: $(READY)  ## Run Flink, Spark, Debezium and Quix Streams, with broker kills (needs Java 25 and 17, Maven 3.10 and PostgreSQL; ARGS=)
 	$(SAY) "Kafka applications"
 	@$(NO_RAY) $(BIN)/python -m tests.kafka.applications $(ARGS)
 
@@ -334,8 +335,11 @@ $(BENCH): $(READY)
 	@VIRTUAL_ENV="$(CURDIR)/.venv" $(BIN)/uv pip install --quiet -c constraints.txt -e '.[bench]'
 	@# Quix Streams needs an older confluent-kafka than the other benchmarks, so it gets a folder of its own.
 	@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .venv/quix quixstreams==$(QUIX)
-	@# Bytewax has no wheels for the newest versions of Python. Without it, only the part `peers` fails.
-	-@$(BIN)/uv pip install --quiet --python $(BIN)/python --target .venv/quix --only-binary bytewax bytewax==$(BYTEWAX)
+	@# Bytewax has no wheels for newer versions of Python, so it gets an environment of its own.
+	@if test -x .venv/bytewax/bin/python; then :; elif test -n "$(CONDA)"; then \
+	  "$(CONDA)" create --yes --quiet --prefix .venv/bytewax --channel conda-forge python=$(BYTEWAX_PYTHON) > /dev/null; \
+	  else $(BIN)/uv venv --quiet --python $(BYTEWAX_PYTHON) .venv/bytewax; fi
+	@$(BIN)/uv pip install --quiet --python .venv/bytewax/bin/python --only-binary bytewax 'bytewax[kafka]==$(BYTEWAX)' orjson
 	@command -v nats-server > /dev/null || ! command -v go > /dev/null || GOBIN="$(CURDIR)/$(BIN)" go install github.com/nats-io/nats-server/v2@v$(NATS)
 	@if test -n "$(CONDA)" && ! command -v redis-server > /dev/null && ! test -x $(BIN)/redis-server; then \
 	  "$(CONDA)" create --yes --quiet --prefix .venv/redis --channel conda-forge redis-server > /dev/null && \

@@ -17,6 +17,7 @@ from statistics import median
 from typing import Any, Final
 
 from _report import find_program
+from contenders import on_bytewax
 from contenders.base import Unavailable
 from contenders.on_kafka import jars
 
@@ -60,6 +61,8 @@ def version_of(name: str, libraries: Sequence[str] = ()) -> str:
         for jar in jars().glob("kafka_*.jar"):
             return jar.stem.partition("-")[2]
         raise Unavailable(f"Kafka is not installed: {jars()} has no kafka_*.jar")
+    if name == "bytewax":
+        return on_bytewax.version()
     if name in _PROGRAMS:
         if (program := find_program(_PROGRAMS[name])) is None:
             raise Unavailable(f"{name} is not installed: {_PROGRAMS[name]} must be on the PATH")

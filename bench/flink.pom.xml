@@ -2,9 +2,13 @@
 <!-- The jars of Apache Flink. contenders/on_flink.py sets the property flink. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
-  <groupId>raftlog.bench</groupId>
-  <artifactId>flink</artifactId>
-  <version>1</version>
+  <parent>
+    <groupId>raftlog.tests</groupId>
+    <artifactId>parent</artifactId>
+    <version>1</version>
+    <relativePath>../tests/kafka/clients/pom.xml</relativePath>
+  </parent>
+  <artifactId>bench-flink</artifactId>
   <packaging>pom</packaging>
   <dependencies>
     <dependency>
@@ -30,7 +34,7 @@
     <dependency>
       <groupId>org.slf4j</groupId>
       <artifactId>slf4j-simple</artifactId>
-      <version>1.7.36</version>
+      <version>${slf4j}</version>
     </dependency>
   </dependencies>
 </project>

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count
-from pathlib import Path
 from typing import Any, Final
 from uuid import uuid4
 
 from _clicks import LATENESS_MS, PAGES, WINDOW_MS, clicks, start_pipeline
 from _report import arguments, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
+from contenders import on_bytewax
 from pipeline import check, clocks, costs_since, timed, totals_of
 
 import raftlog
@@ -38,58 +37,18 @@ def on_raftlog(log: Log, source: str, sink: str, records: int, *, results: int) 
     return timed(partial(start_pipeline, log, source, sink), records, results)
 
 
-def on_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool) -> Metrics:
-    """Run the job in Bytewax, with or without snapshots of its state."""
-    import bytewax.operators as op
-    import orjson
-    from bytewax.connectors.kafka import KafkaSink, KafkaSinkMessage, KafkaSource
-    from bytewax.dataflow import Dataflow
-    from bytewax.operators import windowing
-    from bytewax.recovery import RecoveryConfig, init_db_dir
-    from bytewax.testing import run_main
-
-    began: list[float] = []
-
-    def parse(message: Any) -> tuple[str, tuple[datetime, int]]:
-        if not began:
-            began.extend(clocks())
-        click = orjson.loads(message.value)
-        return click["page"], (datetime.fromtimestamp(message.timestamp[1] / 1000, UTC), click["user"])
-
-    def add(totals: list[Any], click: tuple[datetime, int]) -> list[Any]:
-        totals[0] += 1
-        totals[1].add(click[1])
-        return totals
-
-    def result(closed: tuple[str, tuple[int, list[Any]]]) -> Any:
-        page, (number, (seen, users)) = closed
-        value = {"end": (number + 1) * WINDOW_MS, "value": {"clicks": seen, "users": len(users)}}
-        return KafkaSinkMessage(page, orjson.dumps(value))
-
-    flow, servers = Dataflow("clicks"), [str(log.kafka_servers)]
-    messages = op.input("in", flow, KafkaSource(servers, [source], tail=False, batch_size=10_000))
-    # The clicks are a day old. By default, Bytewax would find every window overdue by the system's clock, and
-    # keep waking its key in vain.
-    clock = windowing.EventClock(
-        lambda click: click[0], timedelta(milliseconds=LATENESS_MS), to_system_utc=lambda _: None
+def run_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool) -> Metrics:
+    """Run the job in Bytewax, with or without snapshots of its state. The job gets a process of its own."""
+    return on_bytewax.run(
+        records,
+        servers=log.kafka_servers,
+        source=source,
+        sink=sink,
+        window_ms=WINDOW_MS,
+        lateness_ms=LATENESS_MS,
+        epoch_s=COMMIT_S,
+        recovers=recovers,
     )
-    minutes = windowing.TumblingWindower(timedelta(milliseconds=WINDOW_MS), datetime.fromtimestamp(0, UTC))
-    totals = windowing.fold_window(
-        "totals",
-        op.map("parse", messages, parse),
-        clock,
-        minutes,
-        lambda: [0, set()],
-        add,
-        lambda first, second: [first[0] + second[0], first[1] | second[1]],
-        ordered=False,
-    )
-    op.output("out", op.map("result", totals.down, result), KafkaSink(servers, sink))
-    with tempfile.TemporaryDirectory() as folder:
-        init_db_dir(Path(folder), 1)
-        recovery = RecoveryConfig(Path(folder)) if recovers else None
-        run_main(flow, epoch_interval=timedelta(seconds=COMMIT_S), recovery_config=recovery)
-    return costs_since(records, *began)
 
 
 def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics:
@@ -142,7 +101,7 @@ def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
 
     def run(contender: Callable[..., Metrics]) -> Metrics:
         log.create_topic(sink := uuid4().hex)
-        measured: Metrics = in_new_process(contender, log, "clicks", sink, records)
+        measured = contender(log, "clicks", sink, records)
         with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer:
             results = list(consumer.records(until="end"))
         # The systems leave different windows open at the end, so only the closed ones are compared.
@@ -153,10 +112,10 @@ def compare(records: int, apart_ms: int, rounds: int) -> Rounds:
         return measured | {"windows": len(results)}
 
     contenders: dict[str, Callable[..., Metrics]] = {
-        "raftlog": partial(on_raftlog, results=closed),
-        "quix": on_quix,
-        "bytewax": partial(on_bytewax, recovers=True),
-        "bytewax, no recovery": partial(on_bytewax, recovers=False),
+        "raftlog": partial(in_new_process, partial(on_raftlog, results=closed)),
+        "quix": partial(in_new_process, on_quix),
+        "bytewax": partial(run_bytewax, recovers=True),
+        "bytewax, no recovery": partial(run_bytewax, recovers=False),
     }
     with LocalCluster(kafka=True) as cluster:
         (log := cluster.log).create_topic("clicks")

@@ -34,9 +34,7 @@ from contenders.on_kafka import SHARED, KafkaBrokers, SharedBrokers
 
 STOP_TIMEOUT_S: Final = 10.0
 QUIX: Final = str(Path(sys.prefix) / "quix")
-"""Where `make bench` installs Bytewax and Quix Streams. The latter needs an older confluent-kafka than the
-other parts.
-"""
+"""Where `make bench` installs Quix Streams, which needs an older confluent-kafka than the other parts."""
 _KAFKA: Final = ("Kafka", "Java", "confluent-kafka")
 _WARM_LIMIT_S: Final = 1500
 """The time limit of a part that warms up Kafka."""

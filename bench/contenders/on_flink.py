@@ -15,7 +15,7 @@ from platformdirs import user_cache_path
 
 from contenders.base import Unavailable
 
-VERSION: Final = "2.2.1"
+VERSION: Final = "2.3.0"
 POM: Final = Path(__file__).parents[1] / "flink.pom.xml"
 JOBS: Final = [Path(__file__).with_name(f"{name}.java") for name in ("WindowJob", "ClickJob")]
 JAVA_OPTIONS: Final = ("-Xms1g", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error")
@@ -28,8 +28,9 @@ def jars() -> Path:
     folder = user_cache_path("raftlog-bench") / f"flink-{VERSION}"
     if not folder.exists():
         incomplete = folder.with_name(f"{folder.name}-incomplete")
+        goals = "validate", "dependency:copy-dependencies"
         options = [f"-Dflink={VERSION}", f"-DoutputDirectory={incomplete}"]
-        subprocess.run(["mvn", "-B", "-q", "-f", POM, "dependency:copy-dependencies", *options], check=True)
+        subprocess.run(["mvn", "-B", "-q", "-f", POM, *goals, *options], check=True)
         incomplete.rename(folder)
     return folder
 

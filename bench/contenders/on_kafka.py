@@ -33,6 +33,7 @@ from contenders.base import (
     stepwise,
 )
 
+VERSION: Final = "4.4.0"
 POM: Final = Path(__file__).parents[1] / "kafka.pom.xml"
 SHARED: Final = "BENCH_KAFKA"
 """The environment variable in which ``run.py`` describes the brokers that several parts share."""
@@ -90,7 +91,7 @@ def jars() -> Path:
     home = os.environ.get("KAFKA_HOME")
     if home:
         return Path(home) / "libs"
-    folder = user_cache_path("raftlog-bench") / "kafka"
+    folder = user_cache_path("raftlog-bench") / f"kafka-{VERSION}"
     if not any(folder.glob("kafka_*.jar")):
         if shutil.which("mvn") is None:
             raise Unavailable("Kafka is not here: set KAFKA_HOME, or install Maven (mvn), which fetches it")
@@ -100,7 +101,9 @@ def jars() -> Path:
             "-q",
             "-f",
             POM,
+            "validate",
             "dependency:copy-dependencies",
+            f"-Dkafka={VERSION}",
             f"-DoutputDirectory={folder}",
         ]
         try:
