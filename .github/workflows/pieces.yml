@@ -28,7 +28,19 @@ jobs:
       - uses: actions/setup-java@v5
         with:
           distribution: temurin
-          java-version: "25"
+          # The last version becomes the default. Old releases of Flink and of Kafka's client need 17.
+          java-version: |
+            17
+            25
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - name: Install the version of Maven that the tests require
+        env:
+          MAVEN: 3.10.3
+        run: |
+          mvn -B -q dependency:unpack "-Dartifact=org.apache.maven:apache-maven:$MAVEN:tar.gz:bin" "-DoutputDirectory=$RUNNER_TEMP"
+          echo "$RUNNER_TEMP/apache-maven-$MAVEN/bin" >> "$GITHUB_PATH"
       # The runner has Docker's own containerd and runc, whose package conflicts with Ubuntu's.
       - name: Install the programs that the rigs need, and those without which tests are skipped
         run: |
@@ -46,7 +58,8 @@ jobs:
       - name: Run the pieces
         run: |
           sudo git config --global --add safe.directory "$PWD"
-          sudo --preserve-env=REQUIRE_RELEASES,JAVA_HOME env "PATH=$PATH" make test-all ONLY="$PIECES"
+          sudo --preserve-env=REQUIRE_RELEASES,JAVA_HOME env "PATH=$PATH" "JAVA17_HOME=$JAVA_HOME_17_X64" \
+            make test-all ONLY="$PIECES"
       - name: Keep the logs
         if: ${{ !success() }}
         uses: actions/upload-artifact@v7
