@@ -81,6 +81,7 @@ for module, names in LACKING.items():
         if name in getattr(module, "__all__", ()):
             module.__all__.remove(name)
 importlib.reload(selectors)  # The module has already chosen epoll.
+os.process_cpu_count = os.cpu_count  # On Linux, the function calls sched_getaffinity.
 fcntl.F_FULLFSYNC, fcntl.fcntl = F_FULLFSYNC, control
 resource.getrlimit, resource.setrlimit = get_limit, set_limit
 set_limit(resource.RLIMIT_NOFILE, (256, sys.maxsize))
