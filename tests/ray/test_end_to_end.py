@@ -80,7 +80,9 @@ def test_a_handle_in_a_task_fails_with_advice_in_the_last_line(log: raftlog.Log)
         ):
             with pytest.raises(Exception) as raised:  # noqa: PT011 - whatever Ray makes of it
                 call()
-            last = traceback.format_exception(raised.value)[-1].splitlines()[-1]
+            lines = "".join(traceback.format_exception(raised.value)).splitlines()
+            # After the error, pickle adds notes that say where it has found the handle.
+            *_, last = (line for line in lines if not line.startswith("when serializing"))
             assert f"pass the Log instead, and call {made}" in last
 
 
