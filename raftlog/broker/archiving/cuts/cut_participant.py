@@ -426,9 +426,12 @@ async def _read_unarchived_log(mark: _RecordedPosition, wanted: WantedPiece) -> 
     Raises:
         Busy: The group cannot be uploaded yet.
         DamagedData: The log is damaged after the parts that were yielded.
+        ArchiveUnavailable, ArchiveRefused: The archive could not be checked for the volume files.
     """
     replica = mark.replica
-    if isinstance(replica, PartitionReplica) and not replica.archiving.upkeep.has_copies(mark.volumes):
+    # A new leader does not know which volume files the archive has. Regular archiving finds that out only
+    # seconds later, by which time a deletion may have given up waiting for its restore point.
+    if isinstance(replica, PartitionReplica) and not await replica.archiving.upkeep.find_copies(mark.volumes):
         if replica.absent_ranges:
             # The upload waits for an operator, which must not stop the restore points of all other topics.
             raise DamagedData("a volume file is missing on every replica, and the archive has no copy of it")
