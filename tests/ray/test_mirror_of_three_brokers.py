@@ -120,6 +120,9 @@ class Trial:
             if decode_note(it.metadata).is_waiting
         }
 
+    def error(self):
+        return self.log.describe_group(GROUP).processor.error or ""
+
     def elect(self, kind, partitions):
         places = [TopicPartition("orders", index) for index in partitions]
         self.kafka.admin.elect_leaders(kind, places).result(PATIENCE_S)
@@ -149,7 +152,9 @@ def hide_one_broker(trial, mode):
         trial.write_transactions()
         trial.compare(f"broker 3 is unreachable ({mode})", partitions=[0, 1])
         assert trial.waiting_partitions() == {2}
-    assert "orders[2] has no leader that responds" in trial.log.describe_group(GROUP).processor.error
+
+    # The worker commits its notes at once, but sends the error only with its next status report.
+    until("the mirror reports the reason", lambda: "orders[2] has no leader that responds" in trial.error())
     trial.kafka.relays[3].mode = "forward"
     trial.compare("broker 3 is reachable again")
 
