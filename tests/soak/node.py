@@ -15,7 +15,10 @@ from tests.soak.recording import Files, Process
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _ID = re.compile(r"(?<![a-z])[0-9a-f]{8,}|\d+")
 _CRASH = re.compile(r"SIG(?:SEGV|BUS|ILL|FPE|ABRT) received|Fatal Python error.*")
-_KERNEL_CRASH = re.compile(r".*\b(?:python|ray::|raftlog).*\[\d+\]:? (?:segfault|general protection|trap) .*")
+# The kernel names the thread that has crashed, and Ray's threads have names such as "worker.io".
+_KERNEL_CRASH = re.compile(
+    r".*\b(?:python|ray::|raftlog|worker\.).*\[\d+\]:? (?:segfault|general protection|trap) .*"
+)
 
 
 class ProcessWatch:

@@ -111,7 +111,8 @@ def test_a_crash_is_found_in_a_workers_log(tmp_path):
     assert find_crashes(tmp_path) == ["crash: worker-b-2.err: SIGSEGV received"]
 
 
-def test_a_crash_is_found_in_the_kernels_log(monkeypatch):
-    ours = "[ 12.5] ray::IDLE[77]: segfault at 10 ip 00007f sp 00007e error 4 in libpython3.11.so.1.0"
+@pytest.mark.parametrize("thread", ["ray::IDLE", "worker.io"])
+def test_a_crash_is_found_in_the_kernels_log(monkeypatch, thread):
+    ours = f"[ 12.5] {thread}[77]: segfault at 10 ip 00007f sp 00007e error 4 in libpython3.11.so.1.0"
     monkeypatch.setattr(subprocess, "getoutput", lambda *_, **__: f"{ours}\n[ 13.0] java[78]: segfault at 0")
     assert find_kernel_crashes() == {ours}
