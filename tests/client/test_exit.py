@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from raftlog.client.work.protocol import JobIdentity
 from raftlog.testing import LocalCluster
 from tests.client.real_world import run_python
 
@@ -95,3 +96,43 @@ def test_exit_prints_no_warnings_and_delivers_all_records(
             assert sorted(record.value for record in consumer.records(until="end")) == arrive
         groups = cluster.log.groups()
         assert [cluster.log.describe_group(each).state for each in groups] == ["empty"] * len(groups)
+
+
+SIGTERM_AT_EXIT = """
+import logging, os, pathlib, pickle, signal, sys
+os.environ["RAFTLOG_DEPLOYMENT"] = sys.argv[2]
+import raftlog
+
+class Supervisor(logging.Handler):
+    def flush(self):  # raftlog flushes the handlers just before it delivers the buffered records
+        signal.raise_signal(signal.SIGTERM)
+
+supervisor = Supervisor()
+signal.signal(signal.SIGTERM, {handler})
+log = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+producer = log.producer(linger_ms=60_000)
+producer.send("logs", b"buffered")
+"""
+
+
+@pytest.mark.quick_cases("like Ray's")
+@pytest.mark.parametrize(
+    ("handler", "printed"),
+    [
+        ("signal.SIG_DFL", set()),
+        ("lambda number, _: sys.exit(number)", set()),
+        ("lambda *_: print('handled')", {"handled"}),
+    ],
+    ids=["default", "like Ray's", "the program's own"],
+)
+def test_sigterm_does_not_interrupt_the_exit_of_a_deployed_program(handler, printed, tmp_path):
+    job = JobIdentity("default", "program", version=1, replica=0, job_id="job")
+    program = SIGTERM_AT_EXIT.format(handler=handler)
+    with LocalCluster(brokers=1) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        ended = run_python(program, str(tmp_path / "log"), job.encode())
+
+        with cluster.log.consumer("logs") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"buffered"]
+    assert (ended.returncode, ended.stderr, set(ended.stdout.split())) == (0, "", printed)

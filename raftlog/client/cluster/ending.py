@@ -11,10 +11,14 @@ which flushes any MemoryHandler. No later flush would deliver what these functio
 
 from __future__ import annotations
 
+import atexit
 import logging
+import signal
+import threading
 import time
 from collections.abc import Iterator
-from types import TracebackType
+from contextlib import suppress
+from types import FrameType, TracebackType
 from typing import Any, Final
 
 from raftlog.errors import Closed, DeliveryFailed, RequestTimeout
@@ -60,6 +64,30 @@ class ExitTimeBudget:
 
 
 patience = ExitTimeBudget()
+
+
+def protect_exit_from_sigterm() -> None:
+    """Let this process's ``atexit`` functions finish even if SIGTERM arrives while they run.
+
+    SIGTERM would otherwise kill the process, or raise SystemExit through Ray's handler. Buffered records
+    would then be lost, and a process whose ``ray.shutdown`` is interrupted may crash with SIGSEGV.
+    """
+    # ``atexit`` functions run newest first, so ours is registered only when the main thread has ended.
+    if hasattr(threading, "_register_atexit"):  # a private hook, which concurrent.futures also uses
+        with suppress(RuntimeError):  # the main thread has ended already
+            threading._register_atexit(atexit.register, _keep_running_on_sigterm)
+
+
+def _keep_running_on_sigterm() -> None:
+    former_handler = signal.getsignal(signal.SIGTERM)
+
+    def handle(number: int, frame: FrameType | None) -> None:
+        # The program's own handler still runs, because an ``atexit`` function may be waiting for its effect.
+        if callable(former_handler):
+            with suppress(SystemExit):
+                former_handler(number, frame)
+
+    signal.signal(signal.SIGTERM, handle)
 
 
 def flush_logging() -> None:

@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
+from raftlog.client.cluster.ending import protect_exit_from_sigterm
 from raftlog.client.work.protocol import (
     REPORT_INTERVAL_S,
     VARIABLE,
@@ -472,7 +473,8 @@ def report_exit() -> None:
 
 
 def watch_program() -> None:
-    """Install hooks that report this process's uncaught exceptions to the deployment supervisor.
+    """Install hooks that report this process's uncaught exceptions to the deployment supervisor, and that let
+    the process exit cleanly when the supervisor stops it.
 
     The supervisor cannot rely on the exit status, because other threads may keep the process alive after a
     crash. In a deployed program, ``import raftlog`` calls this function, so that errors before the first
@@ -495,6 +497,8 @@ def watch_program() -> None:
 
     sys.excepthook = hook
     threading.excepthook = thread_hook
+    # The job gets SIGTERM as soon as its loops have stopped, which is just when most programs are exiting.
+    protect_exit_from_sigterm()
 
 
 def _after_fork_in_child() -> None:
