@@ -303,9 +303,7 @@ def test_another_clone_continues_the_release_check_until_the_version_changes(roo
 
     frozen = git(root, "rev-parse", "--short", "HEAD")
     record = check(root, "1.9.0", pieces[:2])
-    assert (
-        f"| Tests without Ray | 1 | 1 | 0 | {frozen} |\n| Simulated years | 0 | 0 | 1 |" in record.summary()
-    )
+    assert "| Tests without Ray | 1 | 1 | 0 |\n| Simulated years | 0 | 0 | 1 |" in record.summary()
 
     (root / "fixed").touch()
     fix = commit(root, "fix")

@@ -74,14 +74,11 @@ class ReleaseRecord:
             subject = next((text for start, text in _SUBJECTS.items() if name.startswith(start)), name)
             by_subject[subject].append(result)
 
-        lines = [f"| on {self._version} | pieces passed | failed | not run | commits |", "| --- " * 5 + "|"]
+        lines = [f"| on {self._version} | pieces passed | failed | not run |", "| --- " * 4 + "|"]
         for subject, results in by_subject.items():
             ended = [result for result in results if result is not None]
             passed = sum(result["has_passed"] for result in ended)
-            commits = "; ".join(sorted({result["commit"] for result in ended}))
-            lines.append(
-                f"| {subject} | {passed} | {len(ended) - passed} | {len(results) - len(ended)} | {commits} |"
-            )
+            lines.append(f"| {subject} | {passed} | {len(ended) - passed} | {len(results) - len(ended)} |")
         return "\n".join(lines) + "\n"
 
     def update_page(self) -> None:
