@@ -47,6 +47,7 @@ MAY_GROW: Final = (
     MayGrow(".idx bytes", "The number of retained segments varies, and each has 150 bytes.", limit=1000),
     MayGrow("VOLUMES bytes", "The number of retained volumes varies, and each adds 85 bytes.", limit=500),
     MayGrow(".snap bytes", "Four to six segments are retained, with up to 500 bytes each.", "requests", 3000),
+    MayGrow(".snap bytes", "The number of retained segments varies with the incidents.", "by-page", 6000),
     MayGrow(".snap bytes", "Bad records are rare, so one to five segments are retained.", "*.dead", 3000),
     *(
         MayGrow(what, "The programs have 50 to 60 fetch sessions, which move with the leaders.", limit=35)
