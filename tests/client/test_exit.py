@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import signal
 import sys
 from pathlib import Path
 
@@ -101,18 +102,26 @@ def test_exit_prints_no_warnings_and_delivers_all_records(
 SIGTERM_AT_EXIT = """
 import logging, os, pathlib, pickle, signal, sys
 os.environ["RAFTLOG_DEPLOYMENT"] = sys.argv[2]
-import raftlog
+from raftlog.client.work import gate
+from raftlog.client.work.protocol import Instruction
 
-class Supervisor(logging.Handler):
+def stop_once_running(report):
+    is_running = any(loop.state == "running" for loop in report.loops)
+    return Instruction("stop" if is_running else "run")
+
+class SignalAtExit(logging.Handler):
     def flush(self):  # raftlog flushes the handlers just before it delivers the buffered records
         signal.raise_signal(signal.SIGTERM)
 
-supervisor = Supervisor()
+gate._connect = lambda job: {supervisor}
+signal_at_exit = SignalAtExit()
 signal.signal(signal.SIGTERM, {handler})
 log = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+{loop}
 producer = log.producer(linger_ms=60_000)
 producer.send("logs", b"buffered")
 """
+JOB = JobIdentity("default", "program", version=1, replica=0, job_id="job")
 
 
 @pytest.mark.quick_cases("like Ray's")
@@ -125,14 +134,27 @@ producer.send("logs", b"buffered")
     ],
     ids=["default", "like Ray's", "the program's own"],
 )
-def test_sigterm_does_not_interrupt_the_exit_of_a_deployed_program(handler, printed, tmp_path):
-    job = JobIdentity("default", "program", version=1, replica=0, job_id="job")
-    program = SIGTERM_AT_EXIT.format(handler=handler)
+def test_sigterm_does_not_interrupt_the_exit_of_a_stopped_deployment(handler, printed, tmp_path):
+    loop = 'log.process("logs", None, group="workers", fn=lambda record: None).wait()'
+    program = SIGTERM_AT_EXIT.format(supervisor="stop_once_running", handler=handler, loop=loop)
     with LocalCluster(brokers=1) as cluster:
         cluster.log.create_topic("logs")
         (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
-        ended = run_python(program, str(tmp_path / "log"), job.encode())
+        ended = run_python(program, str(tmp_path / "log"), JOB.encode())
 
         with cluster.log.consumer("logs") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [b"buffered"]
     assert (ended.returncode, ended.stderr, set(ended.stdout.split())) == (0, "", printed)
+
+
+@pytest.mark.quick_cases("without a loop")
+@pytest.mark.parametrize("loop", ["", "gate.ready()"], ids=["without a loop", "with a loop"])
+def test_sigterm_ends_an_exiting_process_of_a_running_deployment(loop, tmp_path):
+    supervisor = 'lambda report: Instruction("run")'
+    program = SIGTERM_AT_EXIT.format(supervisor=supervisor, handler="signal.SIG_DFL", loop=loop)
+    with LocalCluster(brokers=1) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        ended = run_python(program, str(tmp_path / "log"), JOB.encode())
+
+    assert ended.returncode == -signal.SIGTERM

@@ -16,7 +16,7 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from types import FrameType, TracebackType
 from typing import Any, Final
@@ -66,19 +66,26 @@ class ExitTimeBudget:
 patience = ExitTimeBudget()
 
 
-def protect_exit_from_sigterm() -> None:
+def protect_exit_from_sigterm(is_needed: Callable[[], bool]) -> None:
     """Let this process's ``atexit`` functions finish even if SIGTERM arrives while they run.
 
     SIGTERM would otherwise kill the process, or raise SystemExit through Ray's handler. Buffered records
     would then be lost, and a process whose ``ray.shutdown`` is interrupted may crash with SIGSEGV.
+
+    Args:
+        is_needed: Called when the exit begins. It may return True only if a SIGKILL follows the SIGTERM,
+            because nothing else would end an ``atexit`` function that hangs.
     """
     # ``atexit`` functions run newest first, so ours is registered only when the main thread has ended.
     if hasattr(threading, "_register_atexit"):  # a private hook, which concurrent.futures also uses
         with suppress(RuntimeError):  # the main thread has ended already
-            threading._register_atexit(atexit.register, _keep_running_on_sigterm)
+            threading._register_atexit(atexit.register, _keep_running_on_sigterm, is_needed)
 
 
-def _keep_running_on_sigterm() -> None:
+def _keep_running_on_sigterm(is_needed: Callable[[], bool]) -> None:
+    if not is_needed():
+        return
+
     former_handler = signal.getsignal(signal.SIGTERM)
 
     def handle(number: int, frame: FrameType | None) -> None:

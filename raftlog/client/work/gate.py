@@ -498,7 +498,16 @@ def watch_program() -> None:
     sys.excepthook = hook
     threading.excepthook = thread_hook
     # The job gets SIGTERM as soon as its loops have stopped, which is just when most programs are exiting.
-    protect_exit_from_sigterm()
+    # Ray kills the job's processes 30 seconds later. A SIGTERM at any other time has no such limit, as when
+    # a program terminates its child process, so it must still interrupt the exit.
+    protect_exit_from_sigterm(_was_told_to_stop)
+
+
+def _was_told_to_stop() -> bool:
+    if _current is None:
+        return False
+    gate, _ = _current
+    return gate._is_closed_for_good
 
 
 def _after_fork_in_child() -> None:
