@@ -31,6 +31,7 @@ def test_the_old_file_gives_a_cluster_with_the_workarounds_that_it_needs():
     in_clone("git restore --source=1.3 .")
     enable_archive()
     edit("cluster.yaml", "kafka,archive]", "kafka,archive,deployments]")
+    edit("cluster.yaml", "python3.11 -m venv", "python3 -m venv")  # The hosts have no Python 3.11.
     on(LAPTOP, "ray get-auth-token --generate && scp .ssh/id_ed25519 192.0.2.10:.ssh/")
     on(LAPTOP, f"export RAY_UP_enable_autoscaler_v2=0; {RAY_UP}")
     wait_for_output("ray status", r"Active:\n 3 ")
