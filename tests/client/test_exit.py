@@ -158,3 +158,67 @@ def test_sigterm_ends_an_exiting_process_of_a_running_deployment(loop, tmp_path)
         ended = run_python(program, str(tmp_path / "log"), JOB.encode())
 
     assert ended.returncode == -signal.SIGTERM
+
+
+STOPPED = """
+import atexit, multiprocessing, os, pathlib, pickle, signal, sys, threading, time
+os.environ["RAFTLOG_DEPLOYMENT"] = sys.argv[2]
+from raftlog.client.work import gate
+from raftlog.client.work.protocol import Instruction
+
+def stop_once_running(report):
+    is_running = any(loop.state == "running" for loop in report.loops)
+    return Instruction("stop" if is_running else "run")
+
+gate._connect = lambda job: stop_once_running
+log = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+log.process("logs", None, group="workers", fn=lambda record: None).wait()
+producer = log.producer(linger_ms=60_000)
+producer.send("logs", b"buffered")
+"""
+ALARM_LIKE_RAYS = """
+signal.alarm(20)  # The alarm kills the process, unless raftlog cancels it.
+while signal.getitimer(signal.ITIMER_REAL)[0]:
+    time.sleep(0.01)
+"""
+OWN_ALARM = """
+expired = threading.Event()
+signal.signal(signal.SIGALRM, lambda *_: expired.set())
+signal.alarm(1)
+assert expired.wait(20)
+"""
+FORK_AT_EXIT = """
+def run_child(has_started):
+    has_started.set()
+    time.sleep(20)
+
+def terminate_child():
+    context = multiprocessing.get_context("fork")
+    has_started = context.Event()
+    child = context.Process(target=run_child, args=(has_started,))
+    child.start()
+    has_started.wait()
+    child.terminate()
+    child.join()
+    if child.exitcode != -signal.SIGTERM:
+        os._exit(1)
+
+atexit.register(terminate_child)
+"""
+
+
+@pytest.mark.quick_cases("an alarm like Ray's")
+@pytest.mark.parametrize(
+    "clean_up",
+    [ALARM_LIKE_RAYS, OWN_ALARM, FORK_AT_EXIT],
+    ids=["an alarm like Ray's", "its own alarm", "a child that it forks at exit"],
+)
+def test_a_stopped_deployment_finishes_its_clean_up(clean_up, tmp_path):
+    with LocalCluster(brokers=1) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        ended = run_python(STOPPED + clean_up, str(tmp_path / "log"), JOB.encode())
+
+        assert ended.returncode == 0, ended.stderr
+        with cluster.log.consumer("logs") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"buffered"]

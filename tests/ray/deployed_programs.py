@@ -92,6 +92,15 @@ def own_loop():
     is_first("flushed")
 
 
+def own_loop_without_handler():
+    raftlog.ready()
+    try:
+        threading.Event().wait()
+    finally:
+        work_for(8)
+        is_first("flushed")
+
+
 def leak():
     kept = []
     while len(kept) < int(Path(folder, "leak-limit").read_text()):
@@ -117,6 +126,7 @@ PROGRAMS = {
     "slow-loops": lambda: two_stages(between=lambda: load_model(False)),
     "long-task": lambda: log.queue(name).work(lambda _: work_for(45)),
     "own-loop": own_loop,
+    "own-loop-without-handler": own_loop_without_handler,
     "dead-thread": dead_thread,
     "hung-sink": lambda: sink(once_armed(threading.Event().wait)),
     "dead-main-thread": dead_main_thread,

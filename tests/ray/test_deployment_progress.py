@@ -134,12 +134,13 @@ def test_broken_versions_fail_their_deploys(tmp_path):
 def test_good_versions_succeed(tmp_path):
     def run(name):
         assert site.deploy(name, "good" if name == "idle" else name, is_busy=name != "idle") == "succeeded"
-        if name == "own-loop":
+        if name.startswith("own-loop"):
             raftlog.deployments()[name].pause()
-            assert (tmp_path / "own-loop-flushed").exists(), "it needs eight seconds after SIGTERM"
+            assert (tmp_path / f"{name}-flushed").exists(), "it needs eight seconds after SIGTERM"
 
     with running_site(tmp_path) as site:
-        side_by_side(run, ["idle", "slow-batches", "slow-loops", "long-task", "own-loop"])
+        own_loops = ["own-loop", "own-loop-without-handler"]
+        side_by_side(run, ["idle", "slow-batches", "slow-loops", "long-task", *own_loops])
 
 
 def test_dying_hanging_and_leaking_programs_and_temporary_tables_are_noticed(tmp_path):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import logging
+import os
 import signal
 import threading
 import time
@@ -26,6 +27,7 @@ from raftlog.errors import Closed, DeliveryFailed, RequestTimeout
 log = logging.getLogger("raftlog.client")
 
 PATIENCE_S: Final = 5.0
+_ALARM_POLL_S: Final = 0.25
 
 has_begun = False
 """True once raftlog's ``atexit`` function has started."""
@@ -94,7 +96,32 @@ def _keep_running_on_sigterm(is_needed: Callable[[], bool]) -> None:
             with suppress(SystemExit):
                 former_handler(number, frame)
 
+    def restore() -> None:
+        if signal.getsignal(signal.SIGTERM) is handle:
+            signal.signal(signal.SIGTERM, former_handler or signal.SIG_DFL)
+
     signal.signal(signal.SIGTERM, handle)
+    # A child that an ``atexit`` function forks would otherwise ignore its parent's ``terminate()``.
+    os.register_at_fork(after_in_child=restore)
+
+
+def cancel_abort_after_sigterm() -> None:
+    """Keep Ray from aborting this process three seconds after a SIGTERM. Call this only if a SIGKILL follows.
+
+    In a process that is connected to Ray, a native handler gets SIGTERM before Python does. It sets an alarm
+    that aborts the process, even in the middle of its clean-up, and buffered records are then lost. Only the
+    main thread could replace that handler, and it runs the user's code, so a thread cancels the alarm.
+    """
+    with suppress(RuntimeError):  # the interpreter is shutting down
+        threading.Thread(target=_keep_cancelling_alarm, name="raftlog-alarm", daemon=True).start()
+
+
+def _keep_cancelling_alarm() -> None:
+    while True:
+        # A program with its own handler may be using the alarm as a timeout, which must still expire.
+        if signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
+            signal.alarm(0)
+        time.sleep(_ALARM_POLL_S)
 
 
 def flush_logging() -> None:

@@ -25,7 +25,7 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
-from raftlog.client.cluster.ending import protect_exit_from_sigterm
+from raftlog.client.cluster.ending import cancel_abort_after_sigterm, protect_exit_from_sigterm
 from raftlog.client.work.protocol import (
     REPORT_INTERVAL_S,
     VARIABLE,
@@ -455,12 +455,18 @@ def _connect(job: JobIdentity) -> Send:
 
 
 def _keep_reporting(reporter: Reporter) -> None:
+    is_stopping = False
     while not reporter.has_finished.is_set():
         try:
             reporter.step()
         except Exception:  # without this thread, the gate would never open and the loops would never stop
             log.exception("cannot report to the deployment supervisor")
             time.sleep(REPORT_INTERVAL_S)
+
+        if not is_stopping and _was_told_to_stop():
+            is_stopping = True
+            cancel_abort_after_sigterm()
+
         time.sleep(_REPORT_GAP_S)
         reporter.wait_for_step()
 
