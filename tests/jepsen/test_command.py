@@ -126,8 +126,10 @@ def test_no_process_survives_termination(how, install, whole, tmp_path):
     install(java="touch begun; exec sleep 900", git="")
     folder = tmp_path / "run"
     with subprocess.Popen(command(whole, folder), cwd=ROOT, stdout=subprocess.DEVNULL) as run:
-        assert until((folder / "jepsen" / "begun").exists)
-        assert len(processes_of(folder)) > 5
-        run.send_signal(how)
-        run.wait()
+        try:
+            assert until((folder / "jepsen" / "begun").exists)
+            # The faults have begun too, so the brokers may be down for a moment.
+            assert until(lambda: len(processes_of(folder)) > 5)
+        finally:
+            run.send_signal(how)
     assert until(lambda: not processes_of(folder), within=60), processes_of(folder)
