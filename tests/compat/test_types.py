@@ -62,11 +62,18 @@ def check(folder: Path, *command: str) -> str:
     return done.stdout
 
 
+def is_step_inferred_as_any(error: dict) -> bool:
+    """mypy 2.5.0 infers Any for the result of ``run.step``, so only pyright checks that type."""
+    if error["file"] != PROGRAM.name or not error["message"].startswith('Expression is of type "Any"'):
+        return False
+    return "run.step(" in PROGRAM.read_text().splitlines()[error["line"] - 1]
+
+
 def test_mypy(tmp_path: Path) -> None:
-    """mypy 2.5.0 infers Any for the result of ``run.step``, so constraints.txt keeps an older version."""
     said = check(tmp_path, "mypy", "--strict", "--warn-unreachable", "--output=json")
     found = [json.loads(line) for line in said.splitlines() if line]
-    assert {(each["file"], each["line"]) for each in found if each["severity"] == "error"} == WRONG, said
+    errors = [each for each in found if each["severity"] == "error" and not is_step_inferred_as_any(each)]
+    assert {(each["file"], each["line"]) for each in errors} == WRONG, said
 
 
 def test_pyright(tmp_path: Path) -> None:
