@@ -19,7 +19,7 @@ from raftlog.errors import Closed, NotPicklable, SerializationError
 from raftlog.testing.local_cluster import LocalCluster
 
 PROGRAM = """
-import pickle, sys
+import pickle, select, sys
 from pathlib import Path
 
 log = pickle.loads(bytes.fromhex(sys.argv[1]))
@@ -30,7 +30,9 @@ def step(number):
         file.write(f"{number}\\n")
     if len(notes.read_text().splitlines()) in (2, 5):
         print("here", flush=True)
-        sys.stdin.read()  # to be killed, or interrupted
+        # Wait in short steps, because a blocking read misses a signal that arrives just before it.
+        while not select.select([sys.stdin], [], [], 0.05)[0]:
+            pass
     return number ** 2
 
 with log.run("killed") as run:
