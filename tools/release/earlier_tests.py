@@ -93,6 +93,9 @@ def _run_pytest(folder: Path, arguments: Sequence[str]) -> list[str]:
         "--continue-on-collection-errors",
         # The tests sign tokens in a way that PyJWT has deprecated since, and would fail before they log in.
         "-Wignore:Passing a key that is not a jwt.Key",
+        # The last release's simulator never closes a killed worker's task that aborts its transaction. Python
+        # warns when it collects that task, which would fail whichever test is running then.
+        "-Wignore:coroutine 'TransactionLifecycle._end_cancelled' was never awaited",
         *arguments,
     ]
     environment = {**os.environ, "PYTHONPATH": str(folder)}
