@@ -161,7 +161,7 @@ def test_sigterm_ends_an_exiting_process_of_a_running_deployment(loop, tmp_path)
 
 
 STOPPED = """
-import atexit, multiprocessing, os, pathlib, pickle, signal, sys, threading, time
+import atexit, ctypes, multiprocessing, os, pathlib, pickle, signal, sys, threading
 os.environ["RAFTLOG_DEPLOYMENT"] = sys.argv[2]
 from raftlog.client.work import gate
 from raftlog.client.work.protocol import Instruction
@@ -177,9 +177,17 @@ producer = log.producer(linger_ms=60_000)
 producer.send("logs", b"buffered")
 """
 ALARM_LIKE_RAYS = """
-signal.alarm(20)  # The alarm kills the process, unless raftlog cancels it.
+from raftlog.client.cluster import ending
+ending._RAY_ABORT_S = 20
+libc = ctypes.CDLL(None)
+libc.signal(signal.SIGALRM, libc.abort)
+signal.alarm(20)  # The alarm aborts the process, unless raftlog cancels it.
 while signal.getitimer(signal.ITIMER_REAL)[0]:
-    time.sleep(0.01)
+    threading.Event().wait(0.01)
+"""
+HANG_UNTIL_ALARM = """
+signal.alarm(2)
+threading.Event().wait(20)
 """
 OWN_ALARM = """
 expired = threading.Event()
@@ -190,7 +198,7 @@ assert expired.wait(20)
 FORK_AT_EXIT = """
 def run_child(has_started):
     has_started.set()
-    time.sleep(20)
+    threading.Event().wait(20)
 
 def terminate_child():
     context = multiprocessing.get_context("fork")
@@ -222,3 +230,14 @@ def test_a_stopped_deployment_finishes_its_clean_up(clean_up, tmp_path):
         assert ended.returncode == 0, ended.stderr
         with cluster.log.consumer("logs") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [b"buffered"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("before", ["", ALARM_LIKE_RAYS], ids=["alone", "after an alarm like Ray's"])
+def test_a_stopped_deployment_can_limit_its_clean_up_with_an_alarm(before, tmp_path):
+    with LocalCluster(brokers=1) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        ended = run_python(STOPPED + before + HANG_UNTIL_ALARM, str(tmp_path / "log"), JOB.encode())
+
+    assert ended.returncode == -signal.SIGALRM, ended.stderr

@@ -12,6 +12,7 @@ which flushes any MemoryHandler. No later flush would deliver what these functio
 from __future__ import annotations
 
 import atexit
+import ctypes
 import logging
 import os
 import signal
@@ -28,6 +29,7 @@ log = logging.getLogger("raftlog.client")
 
 PATIENCE_S: Final = 5.0
 _ALARM_POLL_S: Final = 0.25
+_RAY_ABORT_S: Final = 3.0
 
 has_begun = False
 """True once raftlog's ``atexit`` function has started."""
@@ -117,10 +119,20 @@ def cancel_abort_after_sigterm() -> None:
 
 
 def _keep_cancelling_alarm() -> None:
+    # The ``signal`` module does not see a handler that native code has installed.
+    get_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+    set_handler = ctypes.PYFUNCTYPE(None, ctypes.c_int, ctypes.c_void_p)(("PyOS_setsig", ctypes.pythonapi))
+
     while True:
-        # A program with its own handler may be using the alarm as a timeout, which must still expire.
-        if signal.getsignal(signal.SIGALRM) == signal.SIG_DFL:
-            signal.alarm(0)
+        has_rays_handler = get_handler(signal.SIGALRM) and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL
+        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+        if has_rays_handler and seconds_left > 0:
+            # A longer alarm is the program's own timeout, which has replaced Ray's and must still expire.
+            if seconds_left <= _RAY_ABORT_S:
+                signal.alarm(0)
+            # With Ray's handler in place, we would mistake the program's next alarm for Ray's.
+            set_handler(signal.SIGALRM, signal.SIG_DFL)
+
         time.sleep(_ALARM_POLL_S)
 
 
