@@ -30,7 +30,7 @@ def test_no_asyncio_callback_runs_on_a_users_thread() -> None:
 
     async def nothing() -> None: ...
 
-    gc.collect()
+    gc.freeze()  # The garbage of earlier tests has callbacks too, which our collection would otherwise run.
     sys.setprofile(note)
     try:
         for _ in range(20):
@@ -38,6 +38,7 @@ def test_no_asyncio_callback_runs_on_a_users_thread() -> None:
         gc.collect()
     finally:
         sys.setprofile(None)
+        gc.unfreeze()
     assert ran == []
 
 
