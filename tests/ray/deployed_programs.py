@@ -4,12 +4,14 @@ Usage: python deployed_programs.py PROGRAM NAME FOLDER. The program reads the to
 what has to outlast its run.
 """
 
+import asyncio
 import signal
 import sys
 import threading
 from pathlib import Path
 
 import raftlog
+import raftlog.aio
 
 
 def work_for(seconds):
@@ -101,6 +103,18 @@ def own_loop_without_handler():
         is_first("flushed")
 
 
+async def own_loop_with_asyncio():
+    log = await raftlog.aio.connect()
+    await asyncio.to_thread(raftlog.ready)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(8)
+        async with log.producer() as producer:
+            await producer.send(name, b"last")
+        is_first("flushed")
+
+
 def leak():
     kept = []
     while len(kept) < int(Path(folder, "leak-limit").read_text()):
@@ -138,5 +152,8 @@ if __name__ == "__main__":
     program, name, folder = sys.argv[1:]
     # On one machine, the head unpacks the folder again when the program attaches, so this has to come first.
     lake = str(Path("lake").resolve())
-    log = raftlog.connect()
-    PROGRAMS[program]()
+    if program == "own-loop-with-asyncio":  # A blocking ``connect`` would install Ray's handler for SIGTERM.
+        asyncio.run(own_loop_with_asyncio())
+    else:
+        log = raftlog.connect()
+        PROGRAMS[program]()

@@ -139,7 +139,7 @@ def test_good_versions_succeed(tmp_path):
             assert (tmp_path / f"{name}-flushed").exists(), "it needs eight seconds after SIGTERM"
 
     with running_site(tmp_path) as site:
-        own_loops = ["own-loop", "own-loop-without-handler"]
+        own_loops = ["own-loop", "own-loop-without-handler", "own-loop-with-asyncio"]
         side_by_side(run, ["idle", "slow-batches", "slow-loops", "long-task", *own_loops])
 
 
