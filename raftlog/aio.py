@@ -61,7 +61,6 @@ from raftlog.client.settings import (
     documents_settings,
 )
 from raftlog.client.work.registry import running_processors
-from raftlog.client.work.termination import exit_on_sigterm_if_deployed
 from raftlog.config import BrokerConfig, ConsumerConfig, ProducerConfig, QueueConfig
 from raftlog.environment import Environment, Transport
 from raftlog.errors import Closed, ConfigError
@@ -148,7 +147,6 @@ async def start(
         broker_cpus=broker_cpus,
         broker_memory=broker_memory,
     )
-    exit_on_sigterm_if_deployed()
     log = await asyncio.to_thread(clusters.start, options)
     return Log(log.bootstrap)
 
@@ -165,7 +163,6 @@ async def connect(
     ca_file: str | Path | None = None,
 ) -> Log:
     """Connect to a running cluster. This is the async version of :func:`raftlog.connect`."""
-    exit_on_sigterm_if_deployed()
     bootstrap = await asyncio.to_thread(
         clusters.find_as_user, name, timeout, transport, servers, user, password, token, ca_file
     )

@@ -29,7 +29,6 @@ from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.work.gate import is_deployed
-from raftlog.client.work.termination import exit_on_sigterm_if_deployed
 from raftlog.environment import Environment, Transport
 from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
 from raftlog.net.network import real_runtime
@@ -148,7 +147,6 @@ def connect(
 
     ``login`` holds the remaining positional arguments of :func:`find_as_user`.
     """
-    exit_on_sigterm_if_deployed()
     bootstrap = find_as_user(name, timeout, transport, *login)
     if bootstrap is not None:
         return Log(bootstrap)

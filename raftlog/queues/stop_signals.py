@@ -19,8 +19,6 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Protocol
 
-from raftlog.client.work.termination import raise_system_exit
-
 
 class Stoppable(Protocol):
     """The part of a queue that the signal handler needs."""
@@ -92,7 +90,7 @@ def _handle(number: int, frame: FrameType | None) -> None:
 
 
 def _is_default(handler: Any) -> bool:
-    """Return whether a handler was installed by Python, ``asyncio.run``, Ray or raftlog, not the program.
+    """Return whether a handler was installed by Python, ``asyncio.run`` or Ray, and not by the program.
 
     These handlers only end the program at once, which is what an orderly stop is meant to replace.
     """
@@ -100,7 +98,7 @@ def _is_default(handler: Any) -> bool:
     method = getattr(handler, "func", None)
     is_of_asyncio = isinstance(getattr(method, "__self__", None), asyncio.Runner)
     package = str(getattr(handler, "__module__", "")).partition(".")[0]
-    return handler in (signal.default_int_handler, raise_system_exit) or is_of_asyncio or package == "ray"
+    return handler is signal.default_int_handler or is_of_asyncio or package == "ray"
 
 
 def _restore() -> None:

@@ -177,8 +177,8 @@ producer = log.producer(linger_ms=60_000)
 producer.send("logs", b"buffered")
 """
 ALARM_LIKE_RAYS = """
-from raftlog.client.work import termination
-termination._RAY_ABORT_S = 20
+from raftlog.client.cluster import ending
+ending._RAY_ABORT_S = 20
 libc = ctypes.CDLL(None)
 libc.signal(signal.SIGALRM, libc.abort)
 signal.alarm(20)  # The alarm aborts the process, unless raftlog cancels it.
@@ -241,92 +241,3 @@ def test_a_stopped_deployment_can_limit_its_clean_up_with_an_alarm(before, tmp_p
         ended = run_python(STOPPED + before + HANG_UNTIL_ALARM, str(tmp_path / "log"), JOB.encode())
 
     assert ended.returncode == -signal.SIGALRM, ended.stderr
-
-
-WITHOUT_RAY = """
-import asyncio, os, pathlib, pickle, signal, sys, threading
-os.environ["RAFTLOG_DEPLOYMENT"] = sys.argv[2]
-import raftlog, raftlog.aio
-from raftlog.api import connect
-from raftlog.client.work import gate
-from raftlog.client.work.protocol import Instruction
-
-gate._connect = lambda job: lambda report: Instruction("run")
-connect.find_as_user = lambda *_: pickle.loads(pathlib.Path(sys.argv[1]).read_bytes()).bootstrap
-
-def terminate():
-    os.kill(os.getpid(), signal.SIGTERM)
-"""
-BLOCKING = """
-producer = raftlog.connect().producer(linger_ms=60_000)
-try:
-    producer.send("logs", b"buffered")
-    terminate()
-    threading.Event().wait(20)
-finally:
-    producer.send("logs", b"clean-up")
-"""
-WITH_ASYNCIO = """
-async def main():
-    log = await raftlog.aio.connect()
-    async with log.producer(linger_ms=60_000) as producer:
-        try:
-            await producer.send("logs", b"buffered")
-            {wait}
-        finally:
-            await asyncio.sleep(0)
-            await producer.send("logs", b"clean-up")
-
-async def work(log):
-    await log.create_topic("tasks")
-    async with log.queue("tasks") as tasks:
-        await tasks.put(b"task")
-        await tasks.work(stop)
-
-async def stop(task):
-    terminate()
-
-async def process(log):
-    await log.create_topic("inputs")
-    async with log.producer() as producer:
-        await producer.send("inputs", b"input")
-    await log.process("inputs", None, group="workers", fn=stop).wait()
-
-asyncio.run(main())
-"""
-LEFT_OPEN_WITH_ASYNCIO = """
-async def main():
-    producer = (await raftlog.aio.connect()).producer(linger_ms=60_000)
-    await producer.send("logs", b"buffered")
-    await producer.send("logs", b"clean-up")
-    terminate()
-
-asyncio.run(main())
-"""
-IDLE = "asyncio.get_running_loop().call_soon(terminate); await asyncio.sleep(20)"
-OWN_HANDLER = "signal.signal(signal.SIGTERM, lambda *_: sys.exit(3))"
-
-
-@pytest.mark.quick_cases("asyncio, idle")
-@pytest.mark.parametrize(
-    ("program", "status"),
-    [
-        pytest.param(BLOCKING, signal.SIGTERM, id="blocking"),
-        pytest.param(WITH_ASYNCIO.format(wait=IDLE), signal.SIGTERM, id="asyncio, idle"),
-        pytest.param(LEFT_OPEN_WITH_ASYNCIO, signal.SIGTERM, id="asyncio, at the end of the main task"),
-        pytest.param(
-            WITH_ASYNCIO.format(wait="await process(log)"), signal.SIGTERM, id="asyncio, a processor"
-        ),
-        pytest.param(WITH_ASYNCIO.format(wait="await work(log)"), 0, id="asyncio, a queue"),
-        pytest.param(OWN_HANDLER + WITH_ASYNCIO.format(wait=IDLE), 3, id="asyncio, its own handler"),
-    ],
-)
-def test_a_deployment_without_rays_handler_delivers_its_records_after_sigterm(program, status, tmp_path):
-    with LocalCluster(brokers=1) as cluster:
-        cluster.log.create_topic("logs")
-        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
-        ended = run_python(WITHOUT_RAY + program, str(tmp_path / "log"), JOB.encode())
-
-        assert (ended.returncode, ended.stderr) == (status, "")
-        with cluster.log.consumer("logs") as consumer:
-            assert [record.value for record in consumer.records(until="end")] == [b"buffered", b"clean-up"]

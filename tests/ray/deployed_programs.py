@@ -105,6 +105,7 @@ def own_loop_without_handler():
 
 async def own_loop_with_asyncio():
     log = await raftlog.aio.connect()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)
     await asyncio.to_thread(raftlog.ready)
     try:
         await asyncio.Event().wait()

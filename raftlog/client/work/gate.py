@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
+from raftlog.client.cluster.ending import cancel_abort_after_sigterm, protect_exit_from_sigterm
 from raftlog.client.work.protocol import (
     REPORT_INTERVAL_S,
     VARIABLE,
@@ -36,7 +37,6 @@ from raftlog.client.work.protocol import (
     LoopState,
     ProgramReport,
 )
-from raftlog.client.work.termination import cancel_abort_after_sigterm, protect_exit_from_sigterm
 from raftlog.record.worker_status import TEXT_CHARS_MAX
 from raftlog.util.visible import redact_secrets
 
