@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import os
 import shutil
 import tarfile
 import tempfile
@@ -15,6 +16,8 @@ from pathlib import Path
 import pytest
 
 import raftlog
+from raftlog.archive import folder_bucket
+from raftlog.archive.bucket import ListedObject
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.ownership import find_cut
 from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
@@ -67,9 +70,20 @@ def _only_copy(name: str) -> Iterator[None]:
 
 def _set_clock(patch: pytest.MonkeyPatch, now_ms: int) -> None:
     real_time_ns = time.time_ns
-    shift_ns = now_ms * 10**6 - real_time_ns()
-    patch.setattr(time, "time_ns", lambda: real_time_ns() + shift_ns)
-    patch.setattr(time, "time", lambda: (real_time_ns() + shift_ns) / 10**9)
+    behind_ns = real_time_ns() - now_ms * 10**6
+    patch.setattr(time, "time_ns", lambda: real_time_ns() - behind_ns)
+    patch.setattr(time, "time", lambda: (real_time_ns() - behind_ns) / 10**9)
+
+    # Restore points also expire by the times of the archive's files, and new files get the real time. Move
+    # the old files to the real time too, and then move all of them back whenever the archive is listed.
+    for path in Path("archive").rglob("*"):
+        modified_ns = path.stat().st_mtime_ns + behind_ns
+        os.utime(path, ns=(modified_ns, modified_ns))
+
+    def listed_object(name: str, size: int, modified_ms: int) -> ListedObject:
+        return ListedObject(name, size, modified_ms - behind_ns // 10**6)
+
+    patch.setattr(folder_bucket, "ListedObject", listed_object)
 
 
 @contextmanager

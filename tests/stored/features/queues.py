@@ -17,6 +17,8 @@ IDS_LEVEL = 7
 SETTINGS_LEVEL = 8
 ONLY_FOR_LEVEL = 11
 """The first level at which only the group of a dead letter gets its retry."""
+LINKED_RETRIES_LEVEL = 12
+"""The first level whose fixture links a failed task to its retry, so that the old id has the new result."""
 PRIVATE_IDS_LEVEL = 12
 DAY_S = 24 * 3600
 _held: list[object] = []
@@ -63,7 +65,7 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
         settings = log.describe_queue("uploads").settings
         assert settings.items() >= {"retries": 5, "time_limit": 7200, "rate_limit": 50}.items()
     if manifest.level >= ONLY_FOR_LEVEL:
-        check_videos(log)
+        check_videos(log, manifest)
     if manifest.level >= PRIVATE_IDS_LEVEL:
         with log.queue("uploads", private_ids=True) as uploads:
             assert finish_all(uploads) == [(b"private", 1)]
@@ -169,9 +171,11 @@ def write_videos(log: raftlog.Log) -> None:
     log.retry_dead_letters("videos", [letter.id for letter in log.dead_letters("videos")])
 
 
-def check_videos(log: raftlog.Log) -> None:
+def check_videos(log: raftlog.Log, manifest: Manifest) -> None:
     assert log.dead_letters("videos") == []
     with log.queue("videos", group="encode") as encode, log.queue("videos", group="subtitle") as subtitle:
         assert finish_all(encode) == []
         assert finish_all(subtitle) == [(b"cat", 1)]
-        assert (encode.result("cat"), subtitle.result("cat")) == (b"encoded", b"CAT")
+        assert encode.result("cat") == b"encoded"
+        if manifest.level >= LINKED_RETRIES_LEVEL:
+            assert subtitle.result("cat") == b"CAT"
