@@ -1,1 +1,1 @@
-"""Keeps programs and pickles of other releases working: moved modules, added fields and deprecations."""
+"""Deprecation warnings."""

@@ -1,19 +1,16 @@
 """Records the public surface that programs, scripts and dashboards depend on: names, arguments, settings,
 errors, commands, flags and metrics. docs/operate/upgrade.md promises to keep them.
 
-``make surface`` runs this file to record the surface of the version in pyproject.toml, together with sample
-pickles and the fields of ``--json``. ``test_released_api.py`` compares the current surface with every
-recorded one.
+``make surface`` runs this file to record the surface of the version in pyproject.toml, together with the
+fields of ``--json``. ``test_released_api.py`` compares the current surface with every recorded one.
 """
 
 from __future__ import annotations
 
 import ast
-import base64
 import importlib
 import inspect
 import json
-import pickle
 import re
 import subprocess
 import sys
@@ -39,19 +36,8 @@ from raftlog.telemetry import catalogue
 from tools.reference.settings import TEST_HOOKS
 
 HERE = Path(__file__).parent
-FIRST_PATHS = {
-    "raftlog.client.log": (
-        "BrokerDescription",
-        "ClusterDescription",
-        "GroupDescription",
-        "PartitionDescription",
-    ),
-    "raftlog.client.descriptions": ("GroupOffsetDescription", "MemberDescription", "TopicDescription"),
-    "raftlog.client.transaction_admin": ("OpenTransaction", "TransactionDescription"),
-    "raftlog.data.spans": ("Offsets",),
-    "raftlog.data.streaming": ("DatasetStream",),
-}
-"""The original module paths of classes that have since moved. Programs for the first build still use them."""
+UNEXPORTED = {"raftlog.data.spans": ("Offsets",), "raftlog.data.streaming": ("DatasetStream",)}
+"""Classes that programs may import from the modules that define them."""
 RETURNED = "returned "
 """The name prefix for a class that programs receive but never import. Such a class may move to another
 module.
@@ -102,9 +88,9 @@ def api() -> Iterator[tuple[str, Any]]:
     all those classes.
     """
     named = []
-    for module_name in (*public_modules(), *FIRST_PATHS):
+    for module_name in (*public_modules(), *UNEXPORTED):
         module = importlib.import_module(module_name)
-        listed = FIRST_PATHS.get(module_name) or getattr(module, "__all__", None) or defined_names(module)
+        listed = UNEXPORTED.get(module_name) or getattr(module, "__all__", None) or defined_names(module)
         named += [(f"{module_name}.{name}", getattr(module, name)) for name in listed]
     named += [(RETURNED + name, getattr(importlib.import_module(at), name)) for name, at in UNNAMED.items()]
     seen = {each for _, each in named if inspect.isclass(each)}
@@ -145,7 +131,7 @@ def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
     elif inspect.isfunction(giver):
         giver = inspect.unwrap(giver)
         texts = [giver.__annotations__.get("return", "")]
-        module = giver.__globals__["__name__"]  # ``__module__`` may have been changed for pickle.
+        module = giver.__module__
     else:
         return
     for word in re.findall(r"\b[A-Z]\w+", str(texts)):
@@ -316,13 +302,6 @@ def choices_of(hint: Any) -> list[str]:
     return [word for each in get_args(hint) for word in choices_of(each)]
 
 
-def pickles() -> dict[str, str]:
-    """Return base64-encoded pickles of the objects that this release sends to other processes."""
-    from travellers import travellers
-
-    return {name: base64.b64encode(pickle.dumps(each)).decode() for name, each in travellers().items()}
-
-
 def path_of(version: str) -> Path:
     """Return the path of a release's recorded surface."""
     return HERE / "released" / f"surface-{version}.json"
@@ -342,7 +321,7 @@ def write_down(version: str) -> None:
         f" {json.dumps(part)}: {{\n"
         + ",\n".join(f"  {json.dumps(name)}: {json.dumps(each)}" for name, each in sorted(found.items()))
         + "\n }"
-        for part, found in (today | {"json": json_fields(today["commands"]), "pickles": pickles()}).items()
+        for part, found in (today | {"json": json_fields(today["commands"])}).items()
     ]
     path_of(version).write_text("{\n" + ",\n".join(lines) + "\n}\n")
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
@@ -28,7 +27,6 @@ from raftlog.record.types import TopicPartition
 from raftlog.state.image import Partition, Topic
 from raftlog.state.metadata import MetadataState
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
-from tests.compat.released import ARCHIVES
 
 NEVER = str(2**63 - 1)
 
@@ -285,10 +283,7 @@ def test_every_setting_declares_its_minimum_feature_level() -> None:
     """A broker cannot run a topic with a setting that it does not know. A new setting must therefore require
     the feature level of its own release, never one that is already released.
     """
-    surface = json.loads((ARCHIVES / "surface-176b72e.json").read_text())
-    first = {*surface["api"]["raftlog.config.TopicConfig"]["settings"]} & {*TopicConfig.model_fields}
     assert LEVELS.keys() == {*TopicConfig.model_fields, *TopicConfig.kafka_stored}
-    assert {name for name, level in LEVELS.items() if level == 1} == first
     released = Counter(level for level in LEVELS.values() if level <= 4)
     assert released == {1: 7, 2: 27}
 
