@@ -32,8 +32,8 @@ TESTS  := tests
 PART   := 1/1
 BIN    := .venv/bin
 READY  := .venv/.ready
-BUT_TABLES := data,metrics,serve,kafka,console,archive,mirror,schemas,deployments
-EXTRAS := $(BUT_TABLES),tables,test,lint,docs,release,examples
+USER_EXTRAS := data,metrics,serve,kafka,console,archive,mirror,schemas,deployments,tables
+EXTRAS := $(USER_EXTRAS),test,lint,docs,release,examples
 BENCH  := .venv/.ready-bench
 NATS   := 2.15.4
 QUIX   := 3.28.2
@@ -42,13 +42,10 @@ BYTEWAX_PYTHON := 3.12
 CONDA  := $(shell command -v micromamba || command -v mamba || command -v conda)
 LOWEST := .venv/floors
 NEWEST := .venv/newest
-FLOORS := $(BIN)/uv pip install --quiet --resolution lowest-direct -r pyproject.toml -e .
 STEP   := $(BIN)/python -m tools.release
-# The token of the tests' own clusters (tests/ray/ray_nodes.py). Older releases of Ray read it once, when they are imported.
-TOKEN  := $(shell printf 'cd%.0s' $$(seq 32))
 # raftlog detects retried tasks through a private method of Ray Data, so other releases of Ray must pass these tests too.
-RETRY  := 'tests/data/test_block_watch.py::TestOnRay::test_a_topic_gets_each_row_once[function-options0-3]'
-TABLE_RETRY := 'tests/data/test_block_watch.py::TestOnRay::test_a_table_gets_each_row_once[delta]'
+RETRY  := 'tests/data/test_block_watch.py::TestOnRay::test_a_topic_gets_each_row_once[function-options0-3]' \
+  'tests/data/test_block_watch.py::TestOnRay::test_a_table_gets_each_row_once[delta]'
 SAY    := @printf '\033[1m== %s\033[0m\n'
 PYTEST := $(BIN)/python -m pytest -q
 # If pytest finds a plugin by itself, it rewrites the assertions of that plugin's whole package. raftlog has a plugin, so each
@@ -80,7 +77,7 @@ UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check release-summary schemas test-summary newest lowest lowest-others lowest-tables fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check release-summary schemas test-summary newest lowest fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -255,31 +252,17 @@ published: $(READY)  ## Replay failures that were published about other logs, on
 	$(SAY) "published failures of other logs"
 	@$(BIN)/python -m tests.published $(ARGS)
 
-# Two environments, because the extra `tables` needs a newer Ray than the others.
 $(LOWEST)/.ready: pyproject.toml | $(READY)
 	$(SAY) "the lowest versions that pyproject.toml allows"
-	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/others
-	@$(BIN)/python tests/compat/floors.py $(BUT_TABLES) > $(LOWEST)/others.txt
-	@$(FLOORS) --python $(LOWEST)/others -c $(LOWEST)/others.txt --extra $(BUT_TABLES),test,examples 'ray[client]'
-	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)/tables
-	@$(BIN)/python tests/compat/floors.py tables > $(LOWEST)/tables.txt
-	@$(FLOORS) --python $(LOWEST)/tables -c $(LOWEST)/tables.txt --extra $(BUT_TABLES),test,examples,tables
+	@$(BIN)/uv venv --quiet --clear --python $(PYTHON) $(LOWEST)
+	@$(BIN)/python tests/compat/floors.py $(USER_EXTRAS) > $(LOWEST)/floors.txt
+	@$(BIN)/uv pip install --quiet --python $(LOWEST) --resolution lowest-direct -r pyproject.toml -e . \
+	  --extra $(USER_EXTRAS),test,examples -c $(LOWEST)/floors.txt
 	@touch $@
 
 lowest: $(LOWEST)/.ready  ## Test the main paths with the lowest dependency versions that pyproject.toml allows
-	@$(MAKE) lowest-others lowest-tables
-
-lowest-others lowest-tables: export RAY_AUTH_MODE := token
-lowest-others lowest-tables: export RAY_AUTH_TOKEN := $(TOKEN)
-lowest-others: $(LOWEST)/.ready
 	$(SAY) "pytest: the main paths with the lowest versions"
-	@# Old versions of Hypothesis wrongly warn about their own random generator after gc.freeze().
-	@$(LOWEST)/others/bin/python -m pytest -q -W ignore::DeprecationWarning -W 'ignore:It looks like `register_random`' \
-	  @tests/compat/main_paths.txt $(RETRY)
-
-lowest-tables: $(LOWEST)/.ready
-	$(SAY) "pytest: Delta tables with the lowest versions"
-	@$(LOWEST)/tables/bin/python -m pytest -q -W ignore::DeprecationWarning tests/data/tables/test_delta.py $(TABLE_RETRY)
+	@$(LOWEST)/bin/python -m pytest -q @tests/compat/main_paths.txt $(RETRY)
 
 newest: $(READY)  ## Run the quick tests and those of the main guarantees with the newest Ray and aiokafka, whatever pyproject.toml allows
 	$(SAY) "the newest Ray and aiokafka"
@@ -290,7 +273,7 @@ newest: $(READY)  ## Run the quick tests and those of the main guarantees with t
 	@$(MAKE) BIN=$(NEWEST)/bin on-ray quick
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: retried tasks of Ray Data"
-	@$(NEWEST)/bin/python -m pytest -q $(RETRY) $(TABLE_RETRY)
+	@$(NEWEST)/bin/python -m pytest -q $(RETRY)
 endif
 
 ##@ Tests with other systems

@@ -286,7 +286,7 @@ def main() -> None:
     try:
         config = json.loads(CONFIG_PATH.read_text())
         machines(config)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         sys.exit(f"{CONFIG_PATH} lists no machines. Run this on the head of a cluster from cluster.yaml.")
     if failures := command(config):
         sys.exit("\n".join(f"ERROR: {machine}: {cause}" for machine, cause in failures.items()))

@@ -23,9 +23,9 @@ from enum import IntEnum
 from typing import Final
 
 import msgspec
-from crc32c import crc32c
 
 from raftlog.errors import ConfigError, CorruptBatch, RecordTooLarge
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, iter_frames
 
 _HEADER = struct.Struct(">qiibIhiqqqhii")

@@ -20,7 +20,6 @@ from collections.abc import Iterable
 from typing import Final
 
 import msgspec
-from crc32c import crc32c
 
 from raftlog.errors import CorruptBatch
 from raftlog.record.batch import (
@@ -32,6 +31,7 @@ from raftlog.record.batch import (
     TRANSACTIONAL,
     BatchHeader,
 )
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
 
 _UNTIL_CRC = struct.Struct(">qiibI")

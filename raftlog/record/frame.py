@@ -21,9 +21,8 @@ from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import Final, TypeAlias
 
-from crc32c import crc32c
-
 from raftlog.errors import CorruptFrame
+from raftlog.record.checksum import crc32c
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 

@@ -22,8 +22,6 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from crc32c import crc32c
-
 from raftlog.record.batch import (
     BATCH_HEADER_BYTES,
     LENGTH_END,
@@ -31,6 +29,7 @@ from raftlog.record.batch import (
     NO_PRODUCER,
     NO_SEQUENCE,
 )
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer
 
 GAP_BATCHES: Final = 64

@@ -10,7 +10,6 @@ from __future__ import annotations
 import struct
 from typing import Final
 
-from crc32c import crc32c
 from msgspec.structs import replace
 
 from raftlog.record.batch import (
@@ -24,6 +23,7 @@ from raftlog.record.batch import (
     BatchHeader,
     Compression,
 )
+from raftlog.record.checksum import crc32c
 from raftlog.record.compression import compress, decompress
 from raftlog.record.frame import Buffer
 from raftlog.record.layout import read_varint, varint

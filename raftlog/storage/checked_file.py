@@ -14,9 +14,9 @@ import struct
 from typing import Final
 
 import msgspec
-from crc32c import crc32c
 
 from raftlog.errors import DamagedData, IncompatibleVersion
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
 from raftlog.storage.unreadable import unreadable_error, unreadable_ranges
 

@@ -7,9 +7,9 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 import msgspec
-from crc32c import crc32c
 
 from raftlog.raft.types import ConfState
+from raftlog.record.checksum import crc32c
 
 
 class ReplicaSpec(msgspec.Struct, frozen=True, array_like=True):
@@ -41,7 +41,7 @@ class ReplicaSpec(msgspec.Struct, frozen=True, array_like=True):
         Each Raft group has a different value. If a faulty disk writes another group's entries into this log's
         file, they therefore fail the check, even at the start of the log.
         """
-        return int(crc32c(self.topic_id + self.partition.to_bytes(4, "big")))
+        return crc32c(self.topic_id + self.partition.to_bytes(4, "big"))
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,8 +22,7 @@ import struct
 from itertools import islice
 from typing import Final
 
-from crc32c import crc32c
-
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import FRAME_VERSION, Buffer, FrameKind
 from simulator.checks.history import Place
 from simulator.checks.invariants import InvariantChecker

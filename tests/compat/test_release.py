@@ -46,8 +46,8 @@ def test_only_a_repository_page_is_accepted_as_the_url() -> None:
 
 
 def test_the_lowest_versions_of_all_extras_are_tried() -> None:
-    (listed,) = re.findall(r"(?m)^BUT_TABLES := (.*)$", (ROOT / "Makefile").read_text())
-    assert {*listed.split(","), "tables", *DEVELOPER_EXTRAS} == set(project()["optional-dependencies"])
+    (listed,) = re.findall(r"(?m)^USER_EXTRAS := (.*)$", (ROOT / "Makefile").read_text())
+    assert {*listed.split(","), *DEVELOPER_EXTRAS} == set(project()["optional-dependencies"])
 
 
 @pytest.mark.slow

@@ -19,9 +19,8 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, NamedTuple
 
-from crc32c import crc32c
-
 from raftlog.raft.types import Entry, HardState
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameHeader
 from raftlog.storage.segments.segment import Checkpoint, FrameLocation
 

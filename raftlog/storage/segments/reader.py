@@ -13,10 +13,9 @@ from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from crc32c import crc32c
-
 from raftlog.errors import DamagedData, StorageFailed
 from raftlog.raft.types import Entry
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, DiskFile

@@ -19,11 +19,11 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgspec
-from crc32c import crc32c
 
 from raftlog.errors import DamagedData
 from raftlog.raft.types import ConfState, Entry, HardState
 from raftlog.record.batch import ATTRIBUTES_AT, CONTROL
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, FrameKind
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk, DiskFile

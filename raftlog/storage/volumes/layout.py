@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from crc32c import crc32c
-
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.segments.segment import batch_fields

@@ -24,9 +24,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from crc32c import crc32c
-
 from raftlog.errors import DamagedData
+from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
 from raftlog.record.volume import Volume
 from raftlog.storage.segments.index import from_big_endian, to_big_endian

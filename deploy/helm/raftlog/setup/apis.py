@@ -84,7 +84,7 @@ def _explanation(body: bytes) -> str:
     """Return the message in an error response. Kubernetes wraps it in JSON, and Ray sends plain text."""
     try:
         return str(json.loads(body)["message"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return body.decode(errors="replace").strip()
 
 

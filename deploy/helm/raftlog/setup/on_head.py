@@ -96,7 +96,7 @@ def find_brokers(except_hosts: list[str] | None = None) -> None:
             return True
         try:
             info = ray.get(ray.get_actor(name, "raftlog").info.remote(), timeout=CALL_TIMEOUT_S)
-        except (ValueError, ActorDiedError, ActorUnschedulableError):
+        except ValueError, ActorDiedError, ActorUnschedulableError:
             return False
         except RayError:
             return True  # A broker that does not respond could be anywhere.
@@ -118,7 +118,7 @@ def check_starts() -> None:
         try:
             actor = ray.get_actor("default:metadata", "raftlog")
             brokers = ray.get(actor.brokers.remote(), timeout=CALL_TIMEOUT_S)
-        except (ValueError, RayError):
+        except ValueError, RayError:
             return {}
         return {broker: why for broker, why in brokers.items() if "ConfigError: " in str(why)}
 
