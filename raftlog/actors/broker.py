@@ -117,6 +117,8 @@ class NodeProbe(msgspec.Struct, frozen=True):
     """The reason why new data must not be stored in the data directory on this node, or empty if the
     directory is safe.
     """
+    is_inaccessible: bool = False
+    """True if the reason in ``unsafe`` is that the directory cannot be read or written."""
 
 
 def broker_folder(data_dir: str, broker_id: int) -> Path:
@@ -166,14 +168,15 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
 
     known = recorded_data_dirs(cluster, data_dir)
     folder = resolve_data_dir(data_dir)
-    unsafe = _check_access(folder) or _check_readable(folder, damaged) or check_location(data_dir)
+    access_problem = _check_access(folder) or _check_readable(folder, damaged)
     return NodeProbe(
         node_id=node_id,
         version=software_version(),
         identities=identities,
         damaged=tuple(damaged),
         known=known,
-        unsafe=unsafe,
+        unsafe=access_problem or check_location(data_dir),
+        is_inaccessible=bool(access_problem),
     )
 
 

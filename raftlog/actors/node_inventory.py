@@ -116,6 +116,10 @@ class NodeSurvey(NamedTuple):
     """For each node that cannot take a new broker, the reason why."""
     is_uncertain: bool
     """True while raftlog does not yet know which nodes Ray's autoscaler may remove."""
+    faults: list[str]
+    """The reasons of the nodes that may hold a broker's data, but cannot be inspected. Such a node has
+    another version of raftlog, or an inaccessible data directory.
+    """
 
 
 class NodeInventory:
@@ -142,8 +146,8 @@ class NodeInventory:
         """The nodes on which brokers were already running. The label selector does not exclude them."""
         self.excluded_node_ids: set[str] = set()
         """The nodes that the label selector excluded when the nodes were last listed."""
-        self._unusable_reasons: dict[str, str] = {}
-        """Maps a node id to the reason why no broker may join on that node."""
+        self._unusable_reasons: dict[str, RaftlogError] = {}
+        """Maps a node id to the error that says why no broker may join on that node."""
         # This is the id of the old cluster that this one has replaced, or "" if there is none.
         self.replaced_cluster_id = ""
         self._foreign_node_ids: set[str] = set()
@@ -232,8 +236,13 @@ class NodeInventory:
         reasons |= dict.fromkeys(
             self.excluded_node_ids, "the node does not match the cluster's label selector"
         )
-        reasons |= self._unusable_reasons
-        return NodeSurvey(usable, unprobed, reasons, is_uncertain=bool(uncertainty))
+        reasons |= {node_id: error.message for node_id, error in self._unusable_reasons.items()}
+        faults = [
+            error.message
+            for error in self._unusable_reasons.values()
+            if isinstance(error, IncompatibleVersion) or error.details.get("is_inaccessible")
+        ]
+        return NodeSurvey(usable, unprobed, reasons, is_uncertain=bool(uncertainty), faults=faults)
 
     def _assume_data_on_draining_nodes(self, draining: Set[str], running: Mapping[int, str]) -> None:
         """Assume that a draining node which was never probed holds the data of the brokers that run on it.
@@ -325,11 +334,12 @@ class NodeInventory:
             # A node without an entry counts as unprobed, so the controller's next pass probes it again. The
             # sleep below delays that, because only one probe of a node runs at a time.
             self._brokers_on_node.pop(node_id, None)
-            if self._unusable_reasons.get(node_id) != error.message:
+            previous = self._unusable_reasons.get(node_id)
+            if previous is None or previous.message != error.message:
                 logger.warning(
                     "node %s cannot run a broker of cluster %s: %s", node_id, self.spec.name, error
                 )
-            self._unusable_reasons[node_id] = error.message
+            self._unusable_reasons[node_id] = error
             if isinstance(error, ForeignDataDir):
                 self._foreign_node_ids.add(node_id)
 
@@ -367,7 +377,7 @@ class NodeInventory:
                 f"({others[0]}); move that cluster's folders out of the directory"
             )
         if probe.unsafe:
-            raise DataDirError(probe.unsafe)
+            raise DataDirError(probe.unsafe, is_inaccessible=probe.is_inaccessible)
 
     async def read_logs(self, probes: Iterable[NodeProbe]) -> dict[int, MetadataLog]:
         """Read each broker's copy of the metadata log from its node. None of the brokers may be running.

@@ -41,7 +41,7 @@ from raftlog.controller.reconcile import (
 from raftlog.controller.room import DiskWatch
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
-from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest, RemovedFolderRow
+from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest, RemovedFolderRow, StartObstacle
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AlterPartition,
@@ -88,6 +88,8 @@ class ObservedProcesses:
     """The records that earlier clusters have left on the nodes, and that this cluster lacks."""
     removed_folders: tuple[RemovedFolderRow, ...] = ()
     """The folders that removed brokers have left on the nodes."""
+    start_obstacles: tuple[StartObstacle, ...] = ()
+    """Those of the reasons in ``unusable`` that may explain why an existing broker is not running."""
 
 
 class BrokerProcesses(Protocol):
@@ -202,6 +204,7 @@ class Controller:
         self._restarting_since_ms = {
             broker_id: self._restarting_since_ms[broker_id] for broker_id in observed.restarting
         }
+        self._observer.start_obstacles = list(processes.start_obstacles)
         self._observer.set_no_broker_reasons(
             {**nodes_without_brokers(image, observed, self._policy), **processes.unusable}
         )

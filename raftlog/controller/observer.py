@@ -12,7 +12,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.sizing import Load
 from raftlog.controller.work_tracker import WorkTracker
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import FormerDataRow, MetadataRequest, RemovedFolderRow
+from raftlog.net.rpc import FormerDataRow, MetadataRequest, RemovedFolderRow, StartObstacle
 from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, ReportRequest, ReportResponse
 from raftlog.raft.types import Entry
 from raftlog.state.metadata import MetadataState
@@ -90,6 +90,8 @@ class Observer:
         """Each broker's sample from the start of its current one-minute measurement window."""
         self._round_robin_offset = 0
         self._nodes_without_brokers: dict[str, list[str]] = {}
+        self.start_obstacles: list[StartObstacle] = []
+        """The faults that keep brokers from starting. The brokers report them to clients."""
         self.gone_brokers: list[int] = []
         """The brokers whose data is known to be lost. The controller sends this list to the other brokers."""
         self.former_data: list[FormerDataRow] = []
@@ -236,6 +238,7 @@ class Observer:
         request = ReportRequest(
             known=self._report_digests.get(broker_id, b""),
             nodes_without_brokers=self._nodes_without_brokers,
+            start_obstacles=self.start_obstacles,
             former_data=self.former_data,
             removed_folders=self.removed_folders,
             gone_brokers=self.gone_brokers,

@@ -528,13 +528,6 @@ class UpgradeRequest(Request[UpgradeResponse], frozen=True):
 # -- status --------------------------------------------------------------------------------------------------
 
 
-AMNESIAC: Final = "waits for a leader before it votes: a reboot may have lost its last writes"
-"""The status text of a replica that may have lost acknowledged writes, and therefore does not vote yet.
-
-This happens with ``flush="interval"`` after the replica's machine went down.
-"""
-
-
 UNREACHABLE: Final = "unreachable"
 PROBING: Final = "probing"
 SNAPSHOT_WAITS: Final = "snapshot waits"
@@ -632,6 +625,18 @@ class ReplicaRow(Struct, frozen=True):
     """The size of the new replicas that the partition needs, and for which no broker has room. The broker
     repeats what the controller last told it.
     """
+    waits_for: str = ""
+    """What has to happen before ``fault`` ends. See ``raftlog.record.replica_faults``."""
+    awaited_brokers: Sequence[int] = ()
+    """The ids of the brokers that are down, and that may have the replica's damaged records."""
+
+
+class StartObstacle(Struct, frozen=True):
+    """A fault of a node that keeps a broker from starting there."""
+
+    reason: str
+    broker_id: int | None = None
+    """The broker that fails to start, or None if raftlog cannot tell whose data the node holds."""
 
 
 class FormerDataRow(Struct, frozen=True):
@@ -748,6 +753,10 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The seconds since the broker last finished scrubbing its disk, or -1 if it does not report that."""
     background_failures: list[str] = []
     """A phrase for each kind of background work that an unexpected exception has stopped or interrupted."""
+    is_disk_full: bool = False
+    """True if ``storage_fault`` is a full disk, rather than a failed one."""
+    start_obstacles: list[StartObstacle] = []
+    """The faults that keep brokers from starting, as the controller last reported them."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

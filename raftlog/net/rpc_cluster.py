@@ -16,6 +16,7 @@ from raftlog.net.rpc import (
     PointWanted,
     RemovedFolderRow,
     Request,
+    StartObstacle,
     Struct,
 )
 
@@ -194,6 +195,8 @@ class ReportRequest(Request[ReportResponse], frozen=True):
     """
     nearly_full_brokers: list[int] = msgspec.field(default_factory=list)
     """The ids of the brokers that the metadata leader should avoid when it places a new topic."""
+    start_obstacles: list[StartObstacle] = msgspec.field(default_factory=list)
+    """The faults that keep brokers from starting. The broker reports them to clients."""
 
     api = 24
     response = ReportResponse

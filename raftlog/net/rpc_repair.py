@@ -6,20 +6,8 @@ fields are added at the end.
 
 from __future__ import annotations
 
-from typing import Final
-
 from raftlog.net.rpc import Request, Struct
 from raftlog.record.volume import Volume
-
-WAITS_FOR_BROKERS: Final = "waits for brokers that are down and may have them"
-"""A phrase in the error message of a replica whose repair is waiting for brokers that are down. The health
-check searches ``ReplicaRow.fault`` for this phrase, to detect that the repair needs an operator. The ids of
-those brokers follow it.
-"""
-WAITS_FOR_DISK: Final = "no replica can read them from its disk"
-"""The corresponding phrase for a replica whose repair is waiting for a disk's read errors to end."""
-WAITS_FOR_ARCHIVE: Final = "waits for the archive, which may have them"
-"""The corresponding phrase for a replica whose repair is waiting for the archive to respond."""
 
 
 class LogFramesResponse(Struct, frozen=True):

@@ -57,3 +57,9 @@ class Loss(msgspec.Struct, frozen=True, array_like=True):
     """The highest value of ``total`` that an operator has acknowledged. The report is removed once this value
     equals ``total``.
     """
+
+    @property
+    def damaged_topic(self) -> str:
+        """The topic in a report of damaged records, or an empty string if the report names none."""
+        # The metadata stores such a report as a sentence that begins with a partition, such as "orders[2]".
+        return self.group.partition("[")[0] if self.cause == DAMAGED else ""

@@ -11,8 +11,6 @@ from raftlog.util.units import format_duration, format_rounded_duration
 
 RECENT_S: Final = 300.0
 """The period for which records count as recent."""
-CATCH_UP: Final = " to catch up"
-"""The end of ``PartitionTime.waiting_for`` if the partition is ahead in a replay."""
 PARTITIONS_MAX: Final = 2_000
 """The maximum number of partitions that are reported for one processor."""
 
@@ -63,7 +61,7 @@ class PartitionTime(msgspec.Struct, frozen=True, array_like=True):
     is_held_back: bool = False
     """Whether newer records keep arriving although the watermark is stalled."""
     late: LateRecords = LateRecords()
-    """The late records since the partition's state began. Release 1.4 does not report them."""
+    """The late records since the partition's state began."""
     is_ahead: bool = False
     """Whether the partition is paused until the one in ``waiting_for`` has caught up in event time."""
 

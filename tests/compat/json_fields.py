@@ -74,7 +74,7 @@ The commands run in this order, and each is repeated until it prints its field.
 OFFLINE = "verify {data}"
 IDS = {"{letter}": "dead-letters list jobs", "{task}": "tasks list jobs --state waiting"}
 """Maps a placeholder for an id to the command line that lists such ids. The first listed id is used."""
-KEYED_BY_DATA = frozenset({"config", "faults", "lag", "limits", "settings", "workers"})
+KEYED_BY_DATA = frozenset({"config", "faults", "lag", "limits", "settings", "waits_for", "workers"})
 """The JSON objects whose keys are data, such as group names, and not field names."""
 
 

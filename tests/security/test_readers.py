@@ -133,19 +133,18 @@ def test_own_transactional_id_authorizes_only_its_open_transaction(world, staged
     for named in (others, (own, 30_000), (own + 1, 0)):
         assert world.refusal(replace(staged(named), transactional_id="ann-id")) is ProducerFenced
     elsewhere = world.begin("ann-elsewhere", groups=("ann-2",), partitions=())
-    assert world.refusal(staged(elsewhere)) is InvalidTransaction, (
-        "the partition is not enlisted, so no marker would ever end the transaction there"
-    )
+    assert (
+        world.refusal(replace(staged(elsewhere), transactional_id="ann-elsewhere")) is InvalidTransaction
+    ), "the partition is not enlisted, so no marker would ever end the transaction there"
     assert not known_producers(world)
     assert world.refusal(replace(staged((own, epoch)), transactional_id="ann-id")) is None
     assert known_producers(world) == {own}
 
 
-def test_clients_that_send_no_transactional_id_still_work(world, staged):
+def test_a_request_must_name_its_transactional_id(world, staged):
     set_acls(world.cluster, *READER, OWN_IDS)
-    own = world.begin("ann-id")
-    assert world.refusal(staged(own)) is None
-    assert known_producers(world) == {own[0]}
+    assert world.refusal(staged(world.begin("ann-id"))) is PermissionDenied
+    assert not known_producers(world)
 
 
 @pytest.mark.parametrize("may_abort", [False, True])

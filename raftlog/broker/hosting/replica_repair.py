@@ -59,6 +59,7 @@ from raftlog.net.rpc_repair import (
 )
 from raftlog.raft.types import Role
 from raftlog.record.consents import LASTING_S, BlockedRange, KnownLoss
+from raftlog.record.replica_faults import ReplicaFault
 from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.repair.log_repair import LogRepair
@@ -131,7 +132,7 @@ class ReplicaRepair:
         self._on_change = on_change
         self._repair_requested = asyncio.Event()
         # A description of the state of each repair, by replica id.
-        self._status_notes: dict[int, str] = {}
+        self._status_notes: dict[int, ReplicaFault] = {}
         self._has_skipped: set[int] = set()
         """The ids of the replicas whose current repair has given up some entries."""
         # The repairs that are waiting for entries which the disk cannot read, by replica id.
@@ -153,11 +154,9 @@ class ReplicaRepair:
         """Retry pending repairs immediately, because a peer has become reachable again."""
         self._repair_requested.set()
 
-    def progress_of(self, replica_id: int) -> str:
-        """Return a description of a replica's repair for the status report, or an empty string if there is
-        none.
-        """
-        return self._status_notes.get(replica_id, "")
+    def progress_of(self, replica_id: int) -> ReplicaFault | None:
+        """Return a description of a replica's repair for the status report, or None if there is none."""
+        return self._status_notes.get(replica_id)
 
     def blocked_ranges(self, replica_id: int) -> list[BlockedRange]:
         """Return the damaged ranges that a replica keeps, because they may still be intact somewhere."""
@@ -246,7 +245,8 @@ class ReplicaRepair:
             alone = len(self._peers.addresses) == 1
             if alone or replica_id in self._replicas.unrepairable or loop.time() >= until:
                 error = self._store.damaged.get(replica_id)
-                raise error or DamagedData(self.progress_of(replica_id))
+                note = self.progress_of(replica_id)
+                raise error or DamagedData("" if note is None else note.message)
             await asyncio.sleep(_BACKOFF_MIN_S)
 
     async def _try_repair(self, replica_id: int) -> None:
@@ -282,10 +282,10 @@ class ReplicaRepair:
             if isinstance(error, RaftlogError):
                 blocked[key].note(error)
         if errors:
-            note = f"cannot be repaired now: {next(iter(errors.values()))}"
+            note = ReplicaFault.of_postponed_repair(next(iter(errors.values())))
             if self._status_notes.get(replica_id) != note:
                 self._status_notes[replica_id] = note
-                self._log_repair_event(logging.WARNING, "repair_waits", replica_id, note)
+                self._log_repair_event(logging.WARNING, "repair_waits", replica_id, note.message)
 
     async def _wait_for_disk(self, replica_id: int) -> None:
         """Schedule the next attempt to read a replica's unreadable records, and keep the replica usable in
@@ -401,7 +401,8 @@ class ReplicaRepair:
     def replace(self, spec: ReplicaSpec, why: str) -> None:
         """Record that the replica cannot be repaired, so that a new replica is requested in its place."""
         self._replicas.unrepairable.add(spec.replica_id)
-        note = self._status_notes[spec.replica_id] = f"cannot be repaired: {why}"
+        note = f"cannot be repaired: {why}"
+        self._status_notes[spec.replica_id] = ReplicaFault(note)
         self._log_repair_event(logging.ERROR, "replica_beyond_help", spec.replica_id, note)
         self._on_change()
 
@@ -509,7 +510,7 @@ class ReplicaRepair:
         # While entries are collected, this becomes the highest log start index of a peer that could not
         # supply them.
         self._highest_peer_log_start = 0
-        self._status_notes.setdefault(spec.replica_id, f"being repaired: {damage.message}")
+        self._status_notes.setdefault(spec.replica_id, ReplicaFault(f"being repaired: {damage.message}"))
 
         try:
             sources = self._connected_peer_brokers(spec)
@@ -533,7 +534,7 @@ class ReplicaRepair:
         # If no peer has reported that it deleted the entries, save those that can be found and skip the rest.
         if self._highest_peer_log_start <= index and await self._salvage_or_skip(spec, damage):
             return True
-        self._status_notes[spec.replica_id] = (
+        self._status_notes[spec.replica_id] = ReplicaFault(
             f"waits for a peer that has entries {index} to {last_index}: {damage.message}"
         )
         return False
@@ -551,7 +552,9 @@ class ReplicaRepair:
                 f"the other replicas' logs begin at entry {self._highest_peer_log_start}: {damage.message}",
             )
         elif is_restarted is None:
-            self._status_notes[spec.replica_id] = f"waits for a peer's snapshot: {damage.message}"
+            self._status_notes[spec.replica_id] = ReplicaFault(
+                f"waits for a peer's snapshot: {damage.message}"
+            )
         return bool(is_restarted)
 
     async def _write_patch(self, spec: ReplicaSpec, patch: LogRepair, damage: BrokenLog) -> bool:
@@ -617,7 +620,7 @@ class ReplicaRepair:
 
     async def _repair_snapshot(self, spec: ReplicaSpec, damage: BrokenSnapshot) -> bool:
         """Repair a snapshot, and return whether it was restored or is no longer needed."""
-        self._status_notes[spec.replica_id] = f"being repaired: {damage.message}"
+        self._status_notes[spec.replica_id] = ReplicaFault(f"being repaired: {damage.message}")
         for index in damage.indexes:
             for broker_id in self._connected_peer_brokers(spec):
                 data = await self._download_snapshot(broker_id, spec, index)
@@ -639,7 +642,7 @@ class ReplicaRepair:
                 return True
 
         indexes = ", ".join(map(str, damage.indexes))
-        self._status_notes[spec.replica_id] = (
+        self._status_notes[spec.replica_id] = ReplicaFault(
             f"waits for a peer that has a snapshot at {indexes}: {damage.message}"
         )
         return False

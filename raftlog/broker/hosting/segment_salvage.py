@@ -32,9 +32,10 @@ from raftlog.errors import (
     RaftlogError,
     StorageFailed,
 )
-from raftlog.net.rpc_repair import WAITS_FOR_ARCHIVE, SegmentBytesRequest, SegmentBytesResponse
+from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
 from raftlog.record.consents import name_ranges
 from raftlog.record.frame import iter_frames
+from raftlog.record.replica_faults import WAITS_FOR_ARCHIVE
 from raftlog.state.image import Topic
 from raftlog.storage.disk import Disk
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run
@@ -84,7 +85,11 @@ class SegmentSalvage:
                 ranges = await host.store.damage.find_damaged_ranges(segment)
         except (ArchiveUnavailable, ArchiveRefused, Busy) as error:
             offsets = name_ranges((damaged.lost.span(spec) for damaged in ranges), is_internal=spec.internal)
-            raise Busy(f"it has damaged records at {offsets}, and {WAITS_FOR_ARCHIVE}: {error}") from error
+            raise Busy(
+                f"it has damaged records at {offsets}, and waits for the archive, which may have them: "
+                f"{error}",
+                waits_for=WAITS_FOR_ARCHIVE,
+            ) from error
 
         # The caller will give up the remaining ranges. Raise if a replica may still have them. Ranges that
         # were given up earlier need no response again.

@@ -14,6 +14,7 @@ from raftlog.broker.partitions.other_copies import BlockedRanges, check_absent, 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.errors import Busy, DamagedData, RaftlogError
 from raftlog.record.consents import KnownLoss
+from raftlog.record.replica_faults import WAITS_FOR_DISK, ReplicaFault
 from raftlog.storage.segments.segment import Segment
 
 _RECHECK_MS: Final = 30_000
@@ -25,12 +26,12 @@ class LossGuard:
     """Guards the conversions of one partition's replica.
 
     Attributes:
-        note: The fault for which the last conversion has to wait, or an empty string.
+        note: The fault for which the last conversion has to wait, or None.
         blocked: The ranges for which it has to wait, or None.
     """
 
     def __init__(self, partition: RecordReplica) -> None:
-        self.note = ""
+        self.note: ReplicaFault | None = None
         self.blocked: BlockedRanges | None = None
         self._partition = partition
         self._next_check_ms = 0
@@ -90,7 +91,7 @@ class LossGuard:
             check_unproven(host, log.spec, scan.unproven)
             check_absent(host, log.spec, scan.absent)
         except RaftlogError as error:
-            if _is_blocked_by_unreadable_disk(error):
+            if error.details.get("waits_for") == WAITS_FOR_DISK:
                 # The repair takes over. It reports the unreadable records, and keeps readers from skipping
                 # them.
                 host.store.damage.add_damaged_segment(segment)
@@ -121,7 +122,7 @@ class LossGuard:
         is_absent = "is_absent" in error.details
         # A replica with a note counts as out of sync. With unproven or absent records, that would block the
         # rolling upgrade to the feature level at which their loss can be accepted.
-        self.note = "" if is_unproven or is_absent else f"cannot be repaired now: {error}"
+        self.note = None if is_unproven or is_absent else ReplicaFault.of_postponed_repair(error)
         if "blocked" in error.details:
             self._partition.absent_ranges = tuple(error.blocked) if is_absent else ()
             self.blocked = self.blocked or BlockedRanges(self._partition.host)
@@ -132,17 +133,7 @@ class LossGuard:
 
     def reset(self) -> None:
         """Forget the last fault, because it has passed or its records have been given up."""
-        self.note = ""
+        self.note = None
         self.blocked = None
         self._partition.absent_ranges = ()
         self._next_check_ms = 0
-
-
-def _is_blocked_by_unreadable_disk(error: RaftlogError) -> bool:
-    """Return whether damaged ranges must not be given up because a disk cannot read them.
-
-    That cause has no detail of its own in the error, so it is recognised by the lack of the others: a
-    broker that may have a copy has not responded, the ranges have unproven records, or their file is absent.
-    """
-    has_other_cause = "is_unproven" in error.details or "is_absent" in error.details
-    return "blocked" in error.details and not error.brokers and not has_other_cause

@@ -17,8 +17,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.errors import Busy, RaftlogError
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.record.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
+from raftlog.record.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
@@ -45,7 +45,8 @@ def check_accepted(host: PartitionHost, spec: ReplicaSpec, unreadable: Sequence[
     blocked = [(start, end) for start, end in remaining if not covers(accepted, start, end)]
     if blocked:
         place = name_ranges(blocked, is_internal=spec.internal)
-        raise Busy(f"it needs the records at {place}, but {WAITS_FOR_DISK}", blocked=blocked, brokers=())
+        message = f"it needs the records at {place}, but no replica can read them from its disk"
+        raise Busy(message, blocked=blocked, brokers=(), waits_for=WAITS_FOR_DISK)
 
 
 def check_unproven(host: PartitionHost, spec: ReplicaSpec, unproven: Sequence[tuple[int, int]]) -> None:
@@ -95,9 +96,10 @@ def check_responded(
     if damaged and awaited:
         raise Busy(
             f"it has damaged records at {name_ranges(damaged, is_internal=spec.internal)}, and "
-            f"{WAITS_FOR_BROKERS} (broker {' and '.join(map(str, awaited))})",
+            f"waits for brokers that are down and may have them (broker {' and '.join(map(str, awaited))})",
             blocked=list(damaged),
             brokers=tuple(awaited),
+            waits_for=WAITS_FOR_BROKERS,
         )
 
 

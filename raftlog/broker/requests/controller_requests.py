@@ -18,7 +18,7 @@ from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow
+from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.net.rpc_cluster import (
     ImageRequest,
     ImageResponse,
@@ -69,6 +69,7 @@ class ControllerRequests:
         self._broker = broker
         self._describe = describe
         self._last_poll_at: float | None = None
+        self.start_obstacles: list[StartObstacle] = []
         self.nodes_without_brokers: dict[str, list[str]] = {}
         """The Ray nodes that run no broker, grouped by the reason, as the controller last reported them.
 
@@ -149,6 +150,7 @@ class ControllerRequests:
         The request carries what only the controller knows, which this broker keeps for status requests.
         """
         self.nodes_without_brokers = request.nodes_without_brokers
+        self.start_obstacles = request.start_obstacles
         self.former_data = request.former_data
         self.removed_folders = request.removed_folders
         self._broker.gone_brokers = request.gone_brokers

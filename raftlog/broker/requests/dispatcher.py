@@ -46,7 +46,7 @@ from raftlog.broker.requests.status import (
     replica_row,
     shown_settings,
 )
-from raftlog.errors import Busy, ConfigError, DamagedData, ProtocolError, RaftlogError
+from raftlog.errors import Busy, ConfigError, DamagedData, ProtocolError, RaftlogError, StorageFull
 from raftlog.net import rpc
 from raftlog.net.rpc_archive import (
     ArchivedRequest,
@@ -638,6 +638,7 @@ class RequestDispatcher:
             started_ms=broker.started_ms,
             totals=totals,
             storage_fault="" if fault is None else f"{type(fault).__name__}: {fault}",
+            is_disk_full=isinstance(fault, StorageFull),
             disk_wait_ms=int(disk_wait_s(broker) * 1000),
             restoring={
                 name: restore.command
@@ -650,6 +651,7 @@ class RequestDispatcher:
             scrub_age_s=broker.scrubber.age_s,
             background_failures=broker.background_failures.describe(),
             nodes_without_brokers=self._controller.nodes_without_brokers,
+            start_obstacles=self._controller.start_obstacles,
         )
 
     def _alive_brokers(self) -> list[int]:

@@ -452,8 +452,7 @@ def _sees_loss(user: UserAccess, loss: Loss) -> bool:
         return user.allows(DESCRIBE, Resource.CLUSTER)
     if loss.cause != DAMAGED:
         return user.allows(DESCRIBE, Resource.GROUP, loss.group)
-    # In a report of damage, the ``group`` field begins with the partition, as in "orders[3]".
-    topic, _, _ = loss.group.partition("[")
+    topic = loss.damaged_topic
     if topic in COORDINATOR_TOPICS:
         return user.allows(DESCRIBE, Resource.CLUSTER)
     return user.sees_topic(topic)

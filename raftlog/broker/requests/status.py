@@ -21,12 +21,13 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.replication.replica import Replica
 from raftlog.net import rpc
-from raftlog.net.rpc import AMNESIAC, BrokerRow, ReplicaRow
+from raftlog.net.rpc import BrokerRow, ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.record.consents import BlockedRange
 from raftlog.record.gap import offsets_between
+from raftlog.record.replica_faults import AMNESIAC, ReplicaFault
 from raftlog.record.runs import Runs
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
@@ -124,7 +125,10 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
 
     followers = _lagging_followers(broker, replica)
     leader = replica.leader_broker
-    fault = str(replica.fault or repair.note or (AMNESIAC if node.amnesiac else ""))
+    if replica.fault:
+        fault = ReplicaFault(str(replica.fault))
+    else:
+        fault = repair.note or (AMNESIAC if node.amnesiac else ReplicaFault(""))
     return ReplicaRow(
         topic=log.spec.topic,
         partition=log.spec.partition,
@@ -141,7 +145,9 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         durable_index=node.durable_index,
         voters=sorted(replica.hosts[member] for member in voter_ids(node.conf) if member in replica.hosts),
         lagging=sorted(follower.broker for follower in followers),
-        fault=fault,
+        fault=fault.message,
+        waits_for=fault.waits_for,
+        awaited_brokers=fault.awaited_brokers,
         markers=records.markers,
         clean_bytes=records.clean_bytes,
         dirty_bytes=records.dirty_bytes,
@@ -156,7 +162,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
         blocked=repair.blocked,
         accepted=list(accepted_ranges(broker.image, log.spec)),
         archive_faults=repair.archive_faults,
-        drained_brokers=_drained_brokers(broker) if fault else (),
+        drained_brokers=_drained_brokers(broker) if fault.message else (),
         held_back=records.held_back,
         held_back_ms=records.held_back_ms,
         bytes_awaiting_room=broker.bytes_awaiting_room.get(replica.replica_id, 0),
@@ -166,7 +172,7 @@ def replica_row(broker: Broker, replica: Replica[Any]) -> ReplicaRow:
 class _RepairStatus(NamedTuple):
     """What is wrong with a replica's data, and how its repair is going."""
 
-    note: str
+    note: ReplicaFault | None
     blocked: list[BlockedRange]
     archive_faults: list[tuple[int, int]]
 
@@ -201,7 +207,7 @@ def _repair_status(broker: Broker, replica: Replica[Any]) -> _RepairStatus:
     ]
 
     if replica.log.volumes.damaged:
-        note = note or "a volume file is being repaired"
+        note = note or ReplicaFault("a volume file is being repaired")
     return _RepairStatus(note, blocked, archive_faults)
 
 
@@ -354,20 +360,23 @@ def is_behind(progress: Progress, commit: int) -> bool:
 def out_of_service_rows(broker: Broker) -> list[ReplicaRow]:
     """Describe the replicas that exist in the broker's data directory but are not running."""
     store = broker.store
-    faults = dict(store.out_of_service)
+    faults = {
+        replica_id: (spec, ReplicaFault(message))
+        for replica_id, (spec, message) in store.out_of_service.items()
+    }
     for replica_id in store.damage.needing_repair:
         note = broker.replica_repair.progress_of(replica_id)
         if replica_id in faults:
             spec, fault = faults[replica_id]
             faults[replica_id] = (spec, note or fault)
         elif broker.replicas.by_id.get(replica_id) is None and replica_id in store.logs:
-            faults[replica_id] = (store.logs[replica_id].spec, note)
+            faults[replica_id] = (store.logs[replica_id].spec, note or ReplicaFault(""))
     for replica_id, error in broker.replicas.halted.items():
-        faults[replica_id] = (store.logs[replica_id].spec, str(error))
+        faults[replica_id] = (store.logs[replica_id].spec, ReplicaFault(str(error)))
     return [_out_of_service_row(broker, spec, fault) for spec, fault in faults.values()]
 
 
-def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: str) -> ReplicaRow:
+def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: ReplicaFault) -> ReplicaRow:
     """Describe a replica that is on the disk but not running. Its Raft state is unknown, so those fields are
     empty.
     """
@@ -386,7 +395,9 @@ def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: str) -> Replic
         applied_index=0,
         durable_index=0,
         voters=[],
-        fault=fault,
+        fault=fault.message,
+        waits_for=fault.waits_for,
+        awaited_brokers=fault.awaited_brokers,
         blocked=broker.replica_repair.blocked_ranges(spec.replica_id),
         accepted=list(accepted_ranges(broker.image, spec)),
         drained_brokers=_drained_brokers(broker),

@@ -138,10 +138,10 @@ def _awaits_consent_after_power_loss(
     """Return whether most replicas have lost power, and no broker is left that may still bring the
     records.
     """
-    faults = {broker: row.fault for broker, row in rows.items()}
+    waits_for = {broker: row.waits_for for broker, row in rows.items()}
     # A broker that is down may have the records that the others have lost. Only a drained one is given up.
     down = [broker for broker in replicas if broker not in rows]
-    return lost_power(replicas, faults) and drained.issuperset(down)
+    return lost_power(replicas, waits_for) and drained.issuperset(down)
 
 
 def _blocked_ranges(

@@ -12,9 +12,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
-from raftlog.client.admin.reported_phrases import is_disk_full
 from raftlog.net.rpc import (
-    AMNESIAC,
     PROBING,
     READING,
     SNAPSHOT,
@@ -25,6 +23,7 @@ from raftlog.net.rpc import (
     ReplicaRow,
 )
 from raftlog.record.gap import offsets_between
+from raftlog.record.replica_faults import WAITS_FOR_LEADER
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 ReplicaState: TypeAlias = Literal[
@@ -146,7 +145,7 @@ def _find_cause(
     if status is None:
         return "unreachable", f"broker {broker} does not answer"
     # An "amnesiac" replica may have lost records in a power failure. It still runs, and catches up.
-    if row is not None and row.fault and row.fault != AMNESIAC:
+    if row is not None and row.fault and row.waits_for != WAITS_FOR_LEADER:
         return "out of service", row.fault
 
     if disk_problem := _describe_disk_problem(broker, status):
@@ -165,7 +164,7 @@ def _find_cause(
 
 def _describe_disk_problem(broker: int, status: BrokerStatusResponse) -> str:
     """Return why the broker's disk does not accept writes, or an empty string if it does."""
-    if is_disk_full(status.storage_fault):
+    if status.is_disk_full:
         return f"the disk of broker {broker} is full"
     if status.storage_fault:
         return f"the disk of broker {broker} cannot be written ({status.storage_fault})"
@@ -181,7 +180,7 @@ def _how_it_catches_up(row: ReplicaRow, follower: FollowerRow | None) -> str:
     ``row`` is the replica's own report, and ``follower`` is the leader's report on it.
     """
     if follower is None:
-        return row.fault or "the leader runs an older release, which does not report the reason"
+        return row.fault or "the leader has not reported the reason"
     if follower.state == SNAPSHOT_WAITS:
         return "the replica needs a snapshot, which is queued behind other snapshots at the leader"
     if follower.state == SNAPSHOT:

@@ -19,7 +19,8 @@ from typing import Final
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import AMNESIAC, BrokerStatusRequest, BrokerStatusResponse
+from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
+from raftlog.record.replica_faults import WAITS_FOR_LEADER
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
@@ -32,15 +33,15 @@ _DIAGNOSE_INTERVAL_S: Final = 10.0
 _STATUS_TIMEOUT_S: Final = 0.5
 
 
-def lost_power(replicas: Collection[int], faults: Mapping[int, str]) -> bool:
+def lost_power(replicas: Collection[int], waits_for: Mapping[int, str]) -> bool:
     """Return whether so many replicas have lost power that the others cannot form a majority to elect a
     leader.
 
     Args:
         replicas: The ids of the brokers that hold a replica.
-        faults: The fault of each broker's replica, if it has one, by broker id.
+        waits_for: What each broker's replica waits for, if anything, by broker id.
     """
-    votes = sum(faults.get(broker) != AMNESIAC for broker in replicas)
+    votes = sum(waits_for.get(broker) != WAITS_FOR_LEADER for broker in replicas)
     return bool(replicas) and votes <= len(replicas) // 2
 
 
@@ -126,17 +127,17 @@ class LeaderlessDiagnosis:
 
     def _record_reasons(self, views: list[PartitionView], statuses: list[BrokerStatusResponse]) -> None:
         """Find out from the brokers' statuses why these partitions have no leader, and log new reasons."""
-        faults: dict[tuple[str, int], dict[int, str]] = {}
+        waits: dict[tuple[str, int], dict[int, str]] = {}
         for status in statuses:
             for row in status.replicas:
-                faults.setdefault((row.topic, row.partition), {})[status.broker.id] = row.fault
+                waits.setdefault((row.topic, row.partition), {})[status.broker.id] = row.waits_for
 
         for view in views:
             why = ""
             is_metadata_group = not view.topic_id
             if is_metadata_group:
                 why = _explain_lost_quorum(statuses, self._cluster)
-            elif lost_power(view.replicas, faults.get((view.topic, view.index), {})):
+            elif lost_power(view.replicas, waits.get((view.topic, view.index), {})):
                 why = (
                     f"{POWER_LOSS_CAUSE}; {accept_loss_command(view.topic, self._cluster)} lets it "
                     "continue with the remaining records"
@@ -159,7 +160,7 @@ async def _fetch_statuses(
 
     statuses: list[BrokerStatusResponse] = []
     for result in results:
-        if isinstance(result, RaftlogError):  # the broker may be down, or too old to report this
+        if isinstance(result, RaftlogError):  # the broker may be down
             continue
         if isinstance(result, BaseException):
             raise result

@@ -15,7 +15,6 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, place_of
 from raftlog.processing.stored_state.layout import timer_of
 from raftlog.record.time_status import (
-    CATCH_UP,
     PARTITIONS_MAX,
     RECENT_S,
     LateRecords,
@@ -259,7 +258,7 @@ class TimeReport:
                 if part.waits_for_partition is None
                 else f"{self._work.source[0]}[{part.waits_for_partition}]"
             )
-            self.waiting_for[part.index] = f"{peer or _holder_of(part)}{CATCH_UP}"
+            self.waiting_for[part.index] = f"{peer or _holder_of(part)} to catch up"
 
     def _warn_of_new_holders(self, now: float) -> None:
         """Warn if a stalled watermark waits for a source partition that no warning has named yet."""

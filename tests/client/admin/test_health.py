@@ -20,11 +20,13 @@ from raftlog.client.admin.descriptions import (
     GroupOffsetDescription,
     PartitionDescription,
     TopicDescription,
+    describe_brokers,
 )
 from raftlog.client.admin.health import Health, judge
 from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.config import BrokerConfig
-from raftlog.net.rpc import AMNESIAC
+from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, StartObstacle
+from raftlog.record.replica_faults import AMNESIAC
 from raftlog.security.authority import VALIDITY, Authority
 from raftlog.testing.local_cluster import LocalCluster
 
@@ -98,7 +100,11 @@ def test_certificates_that_expire_are_named_with_their_brokers() -> None:
 
 
 def test_one_full_device_under_several_brokers_is_reported_in_one_sentence() -> None:
-    full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
+    full = {
+        "storage_fault": "StorageFull: no room on the device of journal",
+        "is_disk_full": True,
+        "free_bytes": 12_000_000,
+    }
     health = judge(cluster(b0=full, b1=full, b2=full), [topic(partition(0), partition(1, 1))])
     assert str(health).startswith("the disks of brokers 0, 1, 2 are full, and 2 partitions cannot be written")
     low = {"free_bytes": 1000}
@@ -139,9 +145,28 @@ def test_leaderless_partition_advises_waiting_for_the_election() -> None:
     assert "wait a few seconds" in str(judge(cluster(), [topic(partition(leader=None))]))
 
 
+def test_a_lost_broker_is_explained_only_by_an_obstacle_that_may_concern_it() -> None:
+    def advice(*obstacles: StartObstacle) -> str:
+        rows = [BrokerRow(broker_id, "host", 9000, 1, f"node{broker_id}", "alive") for broker_id in range(2)]
+        status = BrokerStatusResponse(
+            rows[0], [], [], "2.0.0", 0, controller_silent_s=0, start_obstacles=list(obstacles)
+        )
+        described = ClusterDescription("c", "id", describe_brokers(rows, [], [status]))
+        return next(problem.do for problem in judge(described, []).problems if problem.kind == "lost")
+
+    unrelated = StartObstacle("broker 11 cannot start", 11)
+    assert advice(unrelated, StartObstacle("broker 1 cannot start", 1)) == "broker 1 cannot start"
+    assert advice(unrelated, StartObstacle("/data is not accessible")) == "/data is not accessible"
+    assert advice(unrelated).startswith("check that Ray is running")
+
+
 def powerless(topic_name: str, *faulty: int, **config: Any) -> TopicDescription:
     """Describe a topic with one leaderless partition, whose replicas on the ``faulty`` brokers lost power."""
-    stuck = msgspec.structs.replace(partition(leader=None), faults=dict.fromkeys(faulty, AMNESIAC))
+    stuck = msgspec.structs.replace(
+        partition(leader=None),
+        faults=dict.fromkeys(faulty, AMNESIAC.message),
+        waits_for=dict.fromkeys(faulty, AMNESIAC.waits_for),
+    )
     return TopicDescription(topic_name, "t", {"flush": "interval"} | config, [stuck])
 
 
@@ -179,7 +204,11 @@ def test_metadata_without_a_leader_is_reported() -> None:
 
 
 def test_a_full_disk_is_reported_with_its_free_space() -> None:
-    full = {"storage_fault": "StorageFull: no room on the device of journal", "free_bytes": 12_000_000}
+    full = {
+        "storage_fault": "StorageFull: no room on the device of journal",
+        "is_disk_full": True,
+        "free_bytes": 12_000_000,
+    }
     health = judge(cluster(b0=full), [topic()])
     assert health.state == "failing", "a full disk on a partition's leader should count as failing"
     assert "the disk of broker 0 is full, 12MB free, and orders[0] cannot be written" in str(health)

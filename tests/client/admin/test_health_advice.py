@@ -22,9 +22,8 @@ from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.deployment.status import DeploymentStatus
-from raftlog.net.rpc import AMNESIAC
-from raftlog.net.rpc_repair import WAITS_FOR_BROKERS
 from raftlog.record.pipeline_layout import internal_topic_of
+from raftlog.record.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_LEADER
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from raftlog.util.commands import shell_command
 
@@ -43,7 +42,7 @@ QUEUE = QueueDescription(TOPIC.name, NAME, 30, 0, 0, 0, LONG_S, {}, LONG_S, Fals
 
 def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
     for fields in (
-        {"storage_fault": "StorageFull"},
+        {"storage_fault": "StorageFull", "is_disk_full": True},
         {"free_bytes": 0, "background_failures": ["compaction has stopped with KeyError"]},
         {"disk_full_in_s": 1, "read_fault": "reads hang", "scrub_age_s": LONG_S, "is_unreachable": True},
         {"state": "draining", "node_id": "node1", "certificate_expires_ms": 0, "mixed_partitioners": ["a"]},
@@ -61,15 +60,24 @@ def reports_on_brokers(cluster: d.ClusterDescription) -> Iterator[Health]:
         {"former_data": [FormerDataDescription("old", ["h:/data"], 1, [], "")]},
         {"removed_folders": [RemovedFolderDescription(3, "h:/data", 1)]},
         {"losses": [LossDescription("1-5", "skipped", NAME, 5, 0)]},
-        {"losses": [LossDescription("3-1", "damaged", "", None, 0, f"{TOPIC.name}[0] skips offset 4")]},
         {
-            "internal": [
-                replace(TOPIC, partitions=[replace(PARTITION, faults={0: f"{WAITS_FOR_BROKERS} (broker 1)"})])
+            "losses": [
+                LossDescription("3-1", "damaged", "", None, 0, f"{TOPIC.name}[0] skips offset 4", TOPIC.name)
             ]
         },
+        {"internal": [replace(TOPIC, partitions=[replace(PARTITION, **waiting(WAITS_FOR_BROKERS, 0))])]},
         {"losses": [LossDescription("2-1", "sibling_values", NAME, None, 0)]},
     ):
         yield judge(replace(cluster, **fields), [TOPIC])
+
+
+def waiting(cause: str, *brokers: int) -> dict[str, object]:
+    """Return the fields of a partition whose replicas on these brokers wait for something."""
+    return {
+        "faults": dict.fromkeys(brokers, "waits"),
+        "waits_for": dict.fromkeys(brokers, cause),
+        "awaited_brokers": [1] if cause == WAITS_FOR_BROKERS else [],
+    }
 
 
 def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
@@ -77,10 +85,10 @@ def reports_on_topics(cluster: d.ClusterDescription) -> Iterator[Health]:
         PendingLoss(TOPIC.name, "t", 0, each, 1, 5) for each in ("unreadable", "corrupt", "drained", "absent")
     ]
     for fields in (
-        {"leader": None, "faults": dict.fromkeys(range(3), AMNESIAC)},
-        {"leader": None, "faults": dict.fromkeys(range(3), f"{WAITS_FOR_BROKERS} (broker 1)")},
+        {"leader": None, **waiting(WAITS_FOR_LEADER, 0, 1, 2)},
+        {"leader": None, **waiting(WAITS_FOR_BROKERS, 0, 1, 2)},
         {"leader": None, "faults": dict.fromkeys(range(3), "damaged")},
-        {"pending_losses": pending, "faults": {0: f"{WAITS_FOR_BROKERS} (broker 1)"}},
+        {"pending_losses": pending, **waiting(WAITS_FOR_BROKERS, 0)},
         {"lagging": [1], "listed_volumes": 10**7, "bytes_awaiting_room": 5},
         {"has_overdue_transaction": True, "forgets_task_ids": True},
         {"held_back": 5, "held_back_s": 61.0},

@@ -15,7 +15,6 @@ from raftlog.client.admin.health.phrases import (
 )
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.reported_phrases import find_cause_of_lost_brokers
 from raftlog.util.units import format_rounded_duration
 
 CONTROLLER_SILENT_MAX_S: Final = 30
@@ -80,7 +79,8 @@ def unresponsive_brokers(survey: Survey) -> Iterator[Problem]:
         # By default, the user is advised to check that Ray is running. If the broker's node has reported a
         # more specific cause, such as an inaccessible disk or a different raftlog version, show that cause
         # instead.
-        cause = find_cause_of_lost_brokers(survey.cluster.nodes_without_brokers, lost)
+        causes = (broker.start_obstacle for broker in survey.cluster.brokers if broker.id in lost)
+        cause = next(filter(None, causes), None)
         yield Problem("lost", "attention", unresponsive_phrase(lost), cause or do)
 
 

@@ -10,7 +10,6 @@ from raftlog.client.admin.health.partitions import missing_records
 from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_names
 from raftlog.client.admin.health.report import Problem, Severity
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.reported_phrases import is_disk_full
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 from raftlog.util.visible import visible
 
@@ -62,7 +61,7 @@ def find_full_majorities(
     brokers: Sequence[BrokerDescription], topics: Sequence[TopicDescription]
 ) -> dict[str, set[int]]:
     """Return the name of each partition that full followers make unwritable, with those followers."""
-    full = {broker.id for broker in brokers if is_disk_full(broker.storage_fault)}
+    full = {broker.id for broker in brokers if broker.is_disk_full}
     running = {broker.id for broker in brokers if broker.state != "lost" or broker.is_unreachable}
 
     unwritable = {}
@@ -108,7 +107,7 @@ def _unwritable_disk(broker: BrokerDescription, led_partitions: list[str]) -> Pr
     """Describe a broker's storage fault. ``led_partitions`` names the partitions that the broker leads."""
     severity: Severity = "failing" if led_partitions else "attention"
     cannot = f", and {format_names(led_partitions)} cannot be written" if led_partitions else ""
-    if not is_disk_full(broker.storage_fault):
+    if not broker.is_disk_full:
         what = f"the disk of broker {broker.id} cannot be written ({broker.storage_fault}){cannot}"
         return Problem("disk", severity, what, f"check the disk, and restart the node {broker.node_id[:12]}")
 

@@ -16,7 +16,6 @@ from raftlog.client.admin.event_time import has_many_late_records
 from raftlog.client.admin.health.phrases import format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.reported_phrases import is_ahead_in_replay
 from raftlog.client.admin.stages import by_pipeline, describe_leftover_records
 from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
@@ -200,7 +199,7 @@ def _advice_if_ahead_in_replay(group: GroupDescription, partition: int) -> str |
         return None
 
     for watermark in time.watermarks:
-        if watermark.partition == partition and watermark.waiting_for and is_ahead_in_replay(watermark):
+        if watermark.partition == partition and watermark.waiting_for and watermark.is_ahead:
             return (
                 f"the group is ahead in a replay and waits for {visible(watermark.waiting_for)}, so add "
                 "workers to the stage that reads that partition, or make its function faster"

@@ -10,7 +10,6 @@ from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.pending_losses import ABSENT, ARCHIVE, CORRUPT, DRAINED, UNPROVEN, UNREADABLE
-from raftlog.client.admin.reported_phrases import BlockedRepairs, find_blocked_repairs
 from raftlog.client.cluster.leaderless import (
     POWER_LOSS_CAUSE,
     RECOVER_ADVICE,
@@ -18,6 +17,7 @@ from raftlog.client.cluster.leaderless import (
     lost_power,
 )
 from raftlog.record.consents import name_ranges
+from raftlog.record.replica_faults import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
 
@@ -158,16 +158,15 @@ def _blocked_repairs_of(
 ) -> Iterator[Problem]:
     """Yield a problem for each thing that keeps the damaged records of one partition from being repaired.
 
-    There are two sources. ``blocked`` has the faults of replicas whose repair waits for brokers that are
-    down, for a disk, or for the archive. ``_describe_lost_offsets`` names the offsets that a user could give
-    up for a given cause. Both give an empty string if there is nothing to report.
+    There are two sources. ``_fault_of`` returns the faults of replicas whose repair waits for brokers that
+    are down, for a disk, or for the archive. ``_describe_lost_offsets`` names the offsets that a user could
+    give up for a given cause. Both give an empty string if there is nothing to report.
     """
-    blocked = find_blocked_repairs(partition.faults)
-    if blocked.brokers_fault:
-        yield _awaited_brokers(survey, topic, partition, blocked)
+    if _fault_of(partition, WAITS_FOR_BROKERS):
+        yield _awaited_brokers(survey, topic, partition)
     # UNREADABLE means that no disk can read the records.
-    if blocked.disk_fault or _describe_lost_offsets(survey, topic, partition, UNREADABLE):
-        yield _unreadable_records(survey, topic, partition, blocked)
+    if _fault_of(partition, WAITS_FOR_DISK) or _describe_lost_offsets(survey, topic, partition, UNREADABLE):
+        yield _unreadable_records(survey, topic, partition)
     # UNPROVEN records lie amid damage. They may be intact, but cannot be verified.
     if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNPROVEN):
         yield _unproven_records(survey, topic, partition.index, lost_offsets)
@@ -175,12 +174,12 @@ def _blocked_repairs_of(
         yield _absent_records(survey, topic, partition.index, lost_offsets)
 
     # A replica's repair waits for the archive, which may only be unreachable.
-    if blocked.archive_fault:
+    if archive_fault := _fault_of(partition, WAITS_FOR_ARCHIVE):
         disks = brokers_phrase(sorted(partition.faults))
         yield Problem(
             "repair",
             "failing" if partition.leader is None else "attention",
-            f"a replica of {visible(topic.name)}[{partition.index}] {visible(blocked.archive_fault)}",
+            f"a replica of {visible(topic.name)}[{partition.index}] {visible(archive_fault)}",
             f"make the archive reachable, and check the disk of {disks}",
         )
     # The archive has the only copy of some records, and that copy is itself missing or damaged.
@@ -195,40 +194,35 @@ def _blocked_repairs_of(
         )
 
 
-def _awaited_brokers(
-    survey: Survey, topic: TopicDescription, partition: PartitionDescription, blocked: BlockedRepairs
-) -> Problem:
+def _awaited_brokers(survey: Survey, topic: TopicDescription, partition: PartitionDescription) -> Problem:
     accept = f"{accept_loss_command(topic.name, survey.cluster.name)} gives up their copies of those records"
     if _is_internal(survey, topic):
         otherwise = _restore_advice(survey)
     elif _describe_lost_offsets(survey, topic, partition, DRAINED):
         otherwise = f"if their disks are lost for good, {accept}"
     else:
-        drain = survey.command("raftlog drain", *blocked.awaited_brokers)
+        drain = survey.command("raftlog drain", *partition.awaited_brokers)
         otherwise = f"if their disks are lost for good, run {drain}, and then {accept}"
+    fault = _fault_of(partition, WAITS_FOR_BROKERS)
     return Problem(
         "repair",
         "failing" if partition.leader is None else "attention",
-        f"a replica of {visible(topic.name)}[{partition.index}] {visible(blocked.brokers_fault)}",
+        f"a replica of {visible(topic.name)}[{partition.index}] {visible(fault)}",
         f"bring those brokers back; {otherwise}",
     )
 
 
-def _unreadable_records(
-    survey: Survey, topic: TopicDescription, partition: PartitionDescription, blocked: BlockedRepairs
-) -> Problem:
-    """Describe records that a disk fails to read, although they may be intact.
-
-    ``blocked`` says what the repairs of the partition's replicas are waiting for.
-    """
+def _unreadable_records(survey: Survey, topic: TopicDescription, partition: PartitionDescription) -> Problem:
+    """Describe records that a disk fails to read, although they may be intact."""
     name = f"{visible(topic.name)}[{partition.index}]"
-    brokers = blocked.unreadable_brokers or sorted(partition.faults)
+    unreadable = [broker for broker, cause in partition.waits_for.items() if cause == WAITS_FOR_DISK]
+    brokers = sorted(unreadable or partition.faults)
     command = accept_loss_command(topic.name, survey.cluster.name)
     otherwise = f"if the fault is permanent, {command} gives up these records"
     if lost_offsets := _describe_lost_offsets(survey, topic, partition, UNREADABLE):
         what = f"no disk can read the records of {name} at {lost_offsets}"
     else:
-        what = f"a replica of {name} {visible(blocked.disk_fault)}"
+        what = f"a replica of {name} {visible(_fault_of(partition, WAITS_FOR_DISK))}"
         # A replicated internal topic never skips entries, so it has no offsets to give up, and always takes
         # this branch. A replica that is leaving also counts as a copy, and is listed only in ``faults``.
         if _is_internal(survey, topic) and len({*partition.replicas, *partition.faults}) > 1:
@@ -296,7 +290,17 @@ def _describe_lost_offsets(
 
 
 def _is_repair_blocked(partition: PartitionDescription) -> bool:
-    return find_blocked_repairs(partition.faults).has_any
+    return any(
+        _fault_of(partition, cause) for cause in (WAITS_FOR_BROKERS, WAITS_FOR_DISK, WAITS_FOR_ARCHIVE)
+    )
+
+
+def _fault_of(partition: PartitionDescription, waits_for: str) -> str:
+    """Return the fault of the first replica that waits for this, or an empty string if none does."""
+    faults = (
+        fault for broker, fault in partition.faults.items() if partition.waits_for.get(broker) == waits_for
+    )
+    return next(faults, "")
 
 
 def missing_records(survey: Survey) -> Iterator[Problem]:
@@ -366,7 +370,7 @@ def _restore_brokers_advice(cluster: ClusterDescription, holders: Sequence[int])
 
 
 def _needs_unclean_election(partition: PartitionDescription) -> bool:
-    return partition.leader is None and lost_power(partition.replicas, partition.faults)
+    return partition.leader is None and lost_power(partition.replicas, partition.waits_for)
 
 
 def _is_damaged(partition: PartitionDescription, cluster: ClusterDescription) -> bool:

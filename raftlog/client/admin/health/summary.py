@@ -17,7 +17,6 @@ from raftlog.client.admin.health.phrases import (
     unresponsive_phrase,
 )
 from raftlog.client.admin.health.report import Problem
-from raftlog.client.admin.reported_phrases import is_disk_full
 from raftlog.util.commands import shell_command
 
 _UNRESPONSIVE_BROKER_KINDS: Final = ("metadata", "unwritable", "lost", "behind")
@@ -99,7 +98,7 @@ def _summarize_several_disks(
         return _summarize_nearly_full_disks(cluster)
 
     faulty = {broker.id: broker.storage_fault for broker in cluster.brokers if broker.storage_fault}
-    are_full = all(is_disk_full(fault) for fault in faulty.values())
+    are_full = all(broker.is_disk_full for broker in cluster.brokers if broker.id in faulty)
     unwritable_count = sum(partition.leader in faulty for topic in topics for partition in topic.partitions)
     user_topics = [topic for topic in topics if topic not in cluster.internal]
     unwritable_count += len(find_full_majorities(cluster.brokers, user_topics))

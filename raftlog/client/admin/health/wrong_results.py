@@ -12,7 +12,6 @@ from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, GroupDescription, 
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.losses import LossDescription
-from raftlog.client.admin.reported_phrases import damaged_topic_of
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import ConfigError
 from raftlog.record.losses import DAMAGED, recovery_advice
@@ -65,7 +64,7 @@ def explain_loss(loss: LossDescription, cluster: str) -> Problem:
 
     if loss.cause == DAMAGED:
         what = visible(loss.what) or "further partitions have lost records"
-        topic = damaged_topic_of(loss)
+        topic = loss.topic
         points = shell_command("raftlog archive points", topic=topic or None, cluster=cluster)
         do = (
             "readers get any of the records that become readable again; if you need the others and the "
