@@ -3,33 +3,23 @@
 # PYTHON: the interpreter to build .venv from (by default, the version in .python-version, because Ray has no build for 3.15).
 # SEEDS:  how many seeds `make simulate` runs.
 # SEED, MINUTES: the seed and the duration of `make world`. MINUTES also applies to `make soak`, and SEED to `make year`.
-# KUBERNETES: `make test-all KUBERNETES=no` leaves out `make kubernetes`, which needs root.
-# MACHINES: `make test-all MACHINES=no` leaves out `make machines`, which needs root.
 # INPUTS: how many additional inputs `make fuzz` gives each parser.
 # RAY:    `make test RAY=no` leaves out the tests that start a real Ray cluster.
-# JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars. `make test-all JEPSEN=no` leaves Jepsen out.
+# JARS:   a folder with Jepsen's jars, where Maven does not reach Clojars.
 # URL:    the address of the public repository, for the links of `make packages` and `make release`.
-# ROWS:   which environments `make installs` tries, such as "3.14-oldest-wheel 3.14-newest-*".
-# KEEP:   `make test-all KEEP=yes` does not repeat the pieces that passed before the files changed.
-# ONLY:   which pieces `make test-all` runs, such as "unit-* world".
+# ROWS:   which environments `make installs` tries, such as "3.14-wheel *-upgrade".
 # TESTS:  which files or folders `make unit` and `make ray-tests` run.
-# PART:   which part of their work `make unit`, `ray-tests`, `fuzz` and `planted` do, such as 2/5.
 
 PYTHON_VERSION := $(shell cat .python-version)
 PYTHON ?= $(shell command -v python$(PYTHON_VERSION) || command -v python3)
 RAY    ?= yes
-JEPSEN ?= yes
-KUBERNETES ?= yes
-MACHINES ?= yes
 SEEDS  ?= 500
 SEED   ?= 1
 MINUTES ?= 15
 INPUTS ?= 5000
-# These are common names in the environment, so only the command line sets them.
-KEEP   := no
+# This is a common name in the environment, so only the command line sets it.
 ONLY   :=
 TESTS  := tests
-PART   := 1/1
 BIN    := .venv/bin
 READY  := .venv/.ready
 USER_EXTRAS := data,metrics,serve,kafka,console,archive,mirror,schemas,deployments,tables
@@ -53,9 +43,6 @@ PYTEST := $(BIN)/python -m pytest -q
 PLUGINS := --disable-plugin-autoload -p timeout -p hypothesispytest -p raftlog.testing.pytest_plugin
 SHORT_STATIC := lint imports deps
 LONG_STATIC := types core docs
-IN_PARTS := -p tools.all_tests.pytest_parts --part=$(PART)
-ALL_TESTS = REQUIRE_RELEASES=yes $(BIN)/python -m tools.all_tests --ray $(RAY) --jepsen $(JEPSEN) --keep $(KEEP) --only "$(ONLY)" \
-  --seeds $(SEEDS) --seed $(SEED) --minutes $(MINUTES) --inputs $(INPUTS) --kubernetes $(KUBERNETES) --machines $(MACHINES)
 RUN_JEPSEN := $(BIN)/python -m tests.jepsen $(if $(JARS),--jars $(JARS))
 # Many functions of Ray start one if none runs, and that one would ask clouds' metadata addresses.
 NO_RAY := RAY_ENABLE_AUTO_CONNECT=0
@@ -73,11 +60,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # No node needs these libraries in order to start, so Python compiles their modules only if a test imports them.
 UNUSED_RAY := site-packages/ray/(rllib|llm|train|tune)/
 
-# Without this, the last line of a piece of `make test-all` would be make's own, and not the result.
+# Without this, the last line of a target's output would be make's own, and not the result.
 MAKEFLAGS += --no-print-directory
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo semantics total-loss test test-all release-check release-summary schemas test-summary newest lowest fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world earlier-tests earlier-ray-tests surface packages installs release-needs release format bench bench-check screenshots constraints clean
+.PHONY: help setup demo semantics total-loss test test-all release-check schemas newest lowest fuzz static test-foreground test-background lint types imports deps docs reference core quick $(SHARD_TARGETS) on-ray unit ray-tests simulate seeds planted programs programs-asyncio programs-blocking year published world soak platform kubernetes machines kafka-apps jepsen jepsen-plain jepsen-tls jepsen-world surface packages installs release format bench bench-check screenshots constraints clean
 
 ##@ Every day
 
@@ -187,26 +174,22 @@ endif
 
 ##@ Longer tests
 
-test-all: $(READY)  ## Run all tests, for hours. A second call continues where the first stopped (KEEP=, ONLY=)
-	@$(ALL_TESTS)
+test-all: $(READY)  ## Run the static checks and all regression tests, with and without Ray, for about six hours
+	@$(MAKE) --keep-going --jobs=1 static unit ray-tests platform
 
-test-summary: $(READY)  ## Show which pieces of `make test-all` have passed, and on which commit
-	@$(ALL_TESTS) --summary
-
-unit: $(READY)  ## Run all tests that need no Ray (TESTS=, PART=)
+unit: $(READY)  ## Run all tests that need no Ray (TESTS=)
 	$(SAY) "pytest: everything without Ray"
-	@$(NO_RAY) $(PYTEST) $(WORKERS) --dist worksteal -m "not ray" --ignore=tests/style --hypothesis-profile=new \
-	  $(IN_PARTS) $(TESTS)
+	@$(NO_RAY) $(PYTEST) $(WORKERS) --dist worksteal -m "not ray" --ignore=tests/style --hypothesis-profile=new $(TESTS)
 
-ray-tests: $(READY)  ## Run all tests on a real Ray cluster, except those of `make platform` (TESTS=, PART=)
+ray-tests: $(READY)  ## Run all tests on a real Ray cluster, except those of `make platform` (TESTS=)
 ifeq ($(RAY),yes)
 	$(SAY) "pytest: on a real Ray cluster"
-	@$(PYTEST) -m ray --ignore=tests/platform $(IN_PARTS) $(TESTS)
+	@$(PYTEST) -m ray --ignore=tests/platform $(TESTS)
 endif
 
 fuzz: $(READY)  ## Fuzz each parser of untrusted input with 5,000 new inputs (INPUTS=), within 4 GB of memory
 	$(SAY) "pytest: parsers with random inputs"
-	@ulimit -d 4000000; INPUTS=$(INPUTS) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new $(IN_PARTS) \
+	@ulimit -d 4000000; INPUTS=$(INPUTS) $(NO_RAY) $(PYTEST) $(WORKERS) -m parser --hypothesis-profile=new \
 	  $$(grep -rl --include='test_*.py' mark.parser tests | sort)
 
 simulate: $(READY)  ## Simulate 500 clusters under faults (SEEDS=, ARGS=), and check that every planted bug is found
@@ -218,7 +201,7 @@ seeds: $(READY)
 
 planted: $(READY)
 	$(SAY) "simulation: planted bugs"
-	@nice -n 10 $(BIN)/python -m simulator --mutations --part $(PART) --jobs $(shell nproc)
+	@nice -n 10 $(BIN)/python -m simulator --mutations --jobs $(shell nproc)
 
 programs: $(READY)  ## Run generated client programs under faults, each of which must be exact or get a clear error (SEED=)
 	@$(MAKE) programs-asyncio programs-blocking
@@ -338,39 +321,11 @@ bench-check: $(READY)  ## Fail if the working tree does more work or waits longe
 
 ##@ Releases
 
-release: surface  ## Run the release check and the benchmarks, build the packages and create a tag, without publishing anything (URL=)
+release: surface  ## Build and install the packages, run the release check and create a tag, without publishing anything (URL=)
 	@$(STEP) check --url "$$URL"
-	@$(MAKE) release-needs
-	@$(MAKE) release-check KEEP=yes ONLY=
-	@$(MAKE) release-summary KEEP=yes ONLY=
-	@$(MAKE) bench-check
-	@$(MAKE) bench
-	@$(STEP) figures
 	@$(MAKE) installs
+	@$(MAKE) release-check
 	@$(STEP) tag
-
-release-needs: $(BENCH)
-	@$(STEP) needs
-ifeq ($(RAY) $(KUBERNETES),yes yes)
-	@$(BIN)/python -m tests.kubernetes prepare
-endif
-ifeq ($(RAY) $(MACHINES),yes yes)
-	@$(BIN)/python -m tests.machines prepare
-endif
-
-# A result stays valid after a fix. To repeat the pieces that exercise the fixed package, pass KEEP=no and ONLY=.
-release-check release-summary: KEEP := yes
-release-check: $(READY)  ## Run every regression test and planted bug, with new seeds. Any clone can continue it (KEEP=, ONLY=)
-	@$(ALL_TESTS) --release
-
-release-summary: $(READY)  ## Show which pieces of the release check have passed, and write that into the manual
-	@$(ALL_TESTS) --release --summary
-
-earlier-tests: $(READY)  ## Run the last release's tests of some folders against this code, without Ray (TESTS=)
-	@$(NO_RAY) $(STEP) earlier-tests -- $(WORKERS) --dist worksteal -m "not ray" $(TESTS)
-
-earlier-ray-tests: $(READY)  ## Do the same for tests that need Ray (TESTS=)
-	@$(STEP) earlier-tests -- -m ray $(TESTS)
 
 surface: $(READY)  ## Record this version's API, commands and metrics, which later versions must keep
 	@PYTHONPATH=.:tests/ray $(BIN)/python tests/compat/surface.py
@@ -379,7 +334,7 @@ packages: $(READY)  ## Build and check the wheel and the sdist of the last commi
 	$(SAY) "wheel and sdist"
 	@$(STEP) packages --url "$$URL"
 
-installs: packages  ## Install the packages with each Python and the oldest and newest Ray, and run programs with them (ROWS=)
+installs: packages  ## Install the packages in new environments, and run the README's program with them (ROWS=)
 	$(SAY) "wheels of all dependencies, for other machines"
 	@$(STEP) platforms
 	$(SAY) "new environments"
@@ -392,3 +347,61 @@ screenshots: $(READY)  ## Take the console's screenshots for the docs (needs Chr
 constraints: $(READY)  ## Update constraints.txt to the newest releases of all dependencies; run `make test` afterwards
 	@$(BIN)/uv pip compile --quiet --upgrade --universal --python-version $(PYTHON_VERSION) --all-extras --no-header --no-annotate \
 	  pyproject.toml -o constraints.txt
+
+##@ The release check
+
+# The shortest parts are first, so that most failures show early.
+CHECK_PARTS := check-static check-stored check-kafka check-install check-random check-ray check-unit
+.PHONY: $(CHECK_PARTS) $(CHECK_PARTS:%=run-%)
+COMMIT := $(shell git rev-parse HEAD 2> /dev/null)
+# Each version gets other seeds, far from those of `make simulate`. A seed that has failed is run again after the fix.
+NEW_SEED = $(shell echo $$((1000000 + $$(grep '^version = ' pyproject.toml | cksum | cut -d ' ' -f 1) % 1000000000)))
+# The scheduled workflows run these folders whole. They hold the tests of Kafka's clients, of growth, and of our own rigs.
+SCHEDULED := kafka growth bench jepsen programs published simulation soak world
+RAY_CHECKS := $(addprefix tests/,examples manual data deploy) $(patsubst %,tests/ray/test_%.py,everyday end_to_end failures)
+
+release-check: $(READY)  ## Run the following parts on one commit, in about three hours on two cores
+	@$(STEP) unchanged $(COMMIT)
+	@$(MAKE) --keep-going --jobs=1 COMMIT=$(COMMIT) $(CHECK_PARTS)
+	$(SAY) "the release check has passed on commit $(COMMIT)"
+
+check-static:  ## Run the static checks
+check-stored:  ## Open the data that each release has stored
+check-kafka:  ## Run the quick tests of Kafka's protocol, and `make kafka-apps`
+check-install:  ## Test the lowest dependency versions, and an installation of the wheel
+check-random:  ## Run the simulator, generated programs and generated schemas with new seeds
+check-ray:  ## Run the examples, the manual, Ray Data, deploy/ and the main guarantees on Ray
+check-unit:  ## Run the tests that need no Ray, except those of Kafka, growth and the rigs
+
+# The variables are set here, so that those of the caller cannot leave tests out.
+$(CHECK_PARTS): $(READY)
+	@$(STEP) unchanged $(COMMIT)
+	@$(MAKE) run-$@ RAY=yes ARGS= PYTEST_ADDOPTS= REQUIRE_RELEASES=yes
+	@$(STEP) unchanged $(COMMIT)
+	$(SAY) "$@ has passed on commit $(COMMIT)"
+
+run-check-static: static
+
+run-check-stored:
+	$(SAY) "pytest: the stored data of every release"
+	@$(NO_RAY) $(PYTEST) tests/stored
+
+run-check-kafka:
+	@$(MAKE) unit TESTS="tests/kafka -m 'not slow and not ray'"
+	@$(MAKE) kafka-apps
+
+run-check-install:
+	@$(MAKE) lowest
+	@$(MAKE) installs ROWS='*-wheel'
+
+run-check-random:
+	@$(MAKE) seeds SEEDS=25 ARGS="--seed $(NEW_SEED)"
+	@$(MAKE) programs-asyncio SEED=$(NEW_SEED) ARGS="--count 200"
+	@$(MAKE) programs-blocking SEED=$(NEW_SEED) ARGS="--count 20"
+	@$(MAKE) schemas SEED=$(NEW_SEED) ARGS="--schemas 100"
+
+run-check-ray:
+	@$(MAKE) ray-tests TESTS="$(RAY_CHECKS)"
+
+run-check-unit:
+	@$(MAKE) unit TESTS="tests $(addprefix --ignore=tests/,stored $(SCHEDULED))"

@@ -129,7 +129,6 @@ nav:
           - docs/reference/metrics.md
           - docs/reference/permissions.md
           - docs/reference/kafka.md
-      - docs/reference/moved.md
   - Changelog: CHANGELOG.md
   - For contributors:
       - CONTRIBUTING.md

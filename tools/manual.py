@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import posixpath
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +11,6 @@ ROOT: Final = Path(__file__).parents[1]
 DOCS: Final = ROOT / "docs"
 REFERENCE: Final = DOCS / "reference"
 CONTRIBUTING: Final = DOCS / "contributing"
-MOVED: Final = REFERENCE / "moved.md"
 
 GENERATED_NOTE: Final = "<!-- Do not edit: `python -m tools.reference` writes this page from the source. -->"
 """The last line of each generated page. The other pages of the reference are written by hand."""
@@ -74,16 +72,6 @@ def anchors(page: Path) -> set[str]:
     """Return the anchors of a page's headings and of its ``<a id>`` elements."""
     text = FENCE.sub("", read(page))
     return {*map(anchor, re.findall(r"(?m)^#+ (.*)", text)), *re.findall(r'<a id="(.*?)"', text)}
-
-
-def moved() -> dict[str, str]:
-    """Return the current address of each former page or section. Addresses start at the repository's root."""
-    rows = re.findall(r"(?m)^\| (.*) \| \[.*\]\((.*)\) \|$", read(MOVED))
-    return {
-        f"docs/{old}": posixpath.normpath(f"docs/reference/{new}")
-        for names, new in rows
-        for old in names.split(", ")
-    }
 
 
 def links(text: str) -> list[str]:

@@ -6,7 +6,6 @@ host also work on the site. Other files that pages link to, such as examples, ar
 
 from __future__ import annotations
 
-import json
 import posixpath
 import re
 import sys
@@ -30,12 +29,6 @@ _ALERT: Final = re.compile(
     rf"{manual.FENCE.pattern}|^> \[!(?P<kind>[A-Z]+)\]\n(?P<body>(?:>.*\n)+)", re.MULTILINE
 )
 """Matches one of GitHub's alert boxes. It also matches code blocks, so that their content is left alone."""
-_REDIRECT_PAGE: Final = """<!doctype html>
-<meta charset="utf-8">
-<title>This page has moved</title>
-<script>location.replace({sections}[location.hash] ?? "{url}" + location.hash)</script>
-<p>This page has <a href="{url}">moved</a>.</p>
-"""
 
 
 def on_config(config: MkDocsConfig) -> None:
@@ -71,19 +64,6 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if path not in manual.for_users() or manual.REFERENCE in path.parents:
         page.meta["search"] = {"boost": _SEARCH_WEIGHT}
     return _ALERT.sub(_to_admonition, markdown)
-
-
-def on_post_build(config: MkDocsConfig) -> None:
-    """Write a page that redirects the browser at each former address in docs/reference/moved.md."""
-    redirects: dict[str, dict[str, str]] = {}
-    for old, new in manual.moved().items():
-        page, separator, section = old.replace(".md", ".html").partition("#")
-        url = posixpath.relpath(new.replace(".md", ".html"), posixpath.dirname(page))
-        redirects.setdefault(page, {})[separator + section] = url
-    for page, urls in redirects.items():
-        path = Path(config.site_dir, page)
-        path.parent.mkdir(exist_ok=True)
-        path.write_text(_REDIRECT_PAGE.format(url=urls.pop(""), sections=json.dumps(urls)), encoding="utf-8")
 
 
 def _to_admonition(found: re.Match[str]) -> str:

@@ -1,4 +1,4 @@
-# Runs the regression tests. tests/tools/test_workflows.py checks that this file and weekly.yml cover every piece.
+# Runs the regression tests. tests/tools/test_workflows.py checks that this file and weekly.yml run every long suite.
 name: Nightly
 
 on:
@@ -10,22 +10,15 @@ permissions:
   contents: read
 
 jobs:
-  pieces:
+  make:
     strategy:
       fail-fast: false
       matrix:
-        only:
-          - static lowest-* fuzz-*
-          - earlier-*
-          - unit-[a-c]*
-          - unit-[d-o]*
-          - unit-p*
-          - unit-[q-z]*
-          - ray-[a-d]*
-          - ray-[e-z]* platform
-          - kubernetes-short
-          - machines-short
+        targets:
+          - static lowest fuzz bench-check
+          - unit
+          - ray-tests platform
           - world
-    uses: ./.github/workflows/pieces.yml
+    uses: ./.github/workflows/make.yml
     with:
-      only: ${{ matrix.only }}
+      targets: ${{ matrix.targets }}

@@ -10,24 +10,25 @@ permissions:
   contents: read
 
 jobs:
-  pieces:
+  make:
     strategy:
       fail-fast: false
       matrix:
-        only:
-          - kubernetes-argo-cd kubernetes-releases kubernetes-scenarios
-          - machines-[!s]*
-          - soak year-*
-          - kafka-apps-*
-          - jepsen-*
-          - programs-* schemas
-          - seeds-*  # The last of these pieces reads the results of all others, so they share a job.
-          - planted-0[1-4]
-          - planted-0[5-8]
-          - planted-09 planted-1*
-    uses: ./.github/workflows/pieces.yml
+        targets:
+          - kubernetes
+          - machines
+          - soak
+          - year SEED=1  # Each seed never restarts one half of its clients, so that their leaks show.
+          - year SEED=2
+          - kafka-apps
+          - jepsen
+          - programs schemas
+          - simulate
+          - published
+          - installs
+    uses: ./.github/workflows/make.yml
     with:
-      only: ${{ matrix.only }}
+      targets: ${{ matrix.targets }}
 
   newest:
     runs-on: ubuntu-24.04

@@ -5,13 +5,9 @@ pip downloads the build backends, so these functions need a package index.
 
 from __future__ import annotations
 
-import atexit
-import functools
-import shutil
 import subprocess
 import sys
 import sysconfig
-import tempfile
 from pathlib import Path
 
 from earlier_code import ROOT, require_commit
@@ -72,14 +68,3 @@ class Installation:
         names = {str(each.relative_to(self.packages)) for each in paths}
         assert names == set(clone.run("git", "ls-files", "raftlog").splitlines())
         assert not [n for n in names if (self.packages / n).read_bytes() != (clone.folder / n).read_bytes()]
-
-
-@functools.cache
-def python_of(release: str) -> Path:
-    """Return a Python that has been upgraded to the working tree, or rolled back from it to this release."""
-    folder = Path(tempfile.mkdtemp(prefix="raftlog-installed-"))
-    atexit.register(shutil.rmtree, folder)
-    clone, installation = Clone(folder / "clone"), Installation(folder / "environment")
-    for each in (LAST_RELEASE if release == CURRENT else CURRENT, release):
-        installation.install(clone, each)
-    return installation.python

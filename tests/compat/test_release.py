@@ -16,12 +16,12 @@ import pytest
 from tools.release.checkout import DEVELOPER_EXTRAS, ROOT, ReleaseError, project, version
 from tools.release.description import repository_of, rewrite_links
 
+VERSION = "99.0.0"
 URL = "https://example.org/owner/raftlog"
 SHORT_STEPS = """#!/bin/sh
 echo "$1" >> ../steps
 case "$1" in
   "$FAILING") exit 1 ;;
-  bench) echo "measured" >> docs/reference/performance.md ;;
   installs) exec make packages ;;
 esac
 """
@@ -81,49 +81,46 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
         (clone / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, clone / name, follow_symlinks=False)
     (clone / "tests/compat/surface.py").write_text("")  # test_released_api.py tests this script.
+    settings = clone / "pyproject.toml"
+    settings.write_text(
+        settings.read_text().replace(f'version = "{version()}"', f'version = "{VERSION}.dev0"')
+    )
+    (clone / "CHANGELOG.md").write_text(f"## {VERSION} (unreleased)\n")
     stub.write_text(SHORT_STEPS)
     stub.chmod(0o755)
     git("init", "--quiet")
     git("config", "user.name", "Somebody")
     git("config", "user.email", "somebody@example.org")
+    assert "is a development version" in release().stderr
+    settings.write_text(settings.read_text().replace(".dev0", ""))
+    assert f"no heading '## {VERSION}'" in release().stderr
+    (clone / "CHANGELOG.md").write_text(f"## {VERSION}\n")
     assert "commit these first" in release().stderr
     git("add", "--all")
     git("commit", "--quiet", "--message", "All")
     assert "the repository's page" in release("URL=example.org").stderr
     assert (tmp_path / "steps").read_text() == ""
 
+    assert release("FAILING=installs").returncode
+    assert "no packages" in step("tag").stderr
     assert release("FAILING=release-check").returncode
     assert git("tag") == ""
-    assert "no packages" in step("tag").stderr
     (clone / "docs/notes.md").write_text("written meanwhile")
-    assert "docs/notes.md" in step("figures").stderr
+    assert "docs/notes.md" in step("tag").stderr
     git("add", "--all")
     git("commit", "--quiet", "--message", "Meanwhile")
-    assert "has not tested" in step("figures").stderr
     assert "has not tested" in step("tag").stderr
     assert step("check").returncode == 0
-    page = clone / "docs/reference/performance.md"
-    page.write_text(re.sub(r"(?m)^\| `consume`, 100 B .*\n", "", page.read_text()))
-    assert "missing in kafka in docs/reference/performance.md" in step("figures").stderr
-    git("checkout", "docs/reference/performance.md")
     git("tag", "v0.9.0")
     assert "add v0.9.0 to tools/release/earlier.py" in step("check").stderr
     git("tag", "--delete", "v0.9.0")
 
     done = release(f"URL={URL}")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert (tmp_path / "steps").read_text().split() == [
-        "release-needs",
-        "release-check",
-        "release-summary",
-        "bench-check",
-        "bench",
-        "installs",
-    ]
+    assert (tmp_path / "steps").read_text().split() == ["installs", "release-check"]
     assert "NOT signed" in done.stdout
-    assert git("show", f"v{version()}:docs/reference/performance.md").endswith("measured\n")
-    with zipfile.ZipFile(clone / "dist" / f"raftlog-{version()}-py3-none-any.whl") as wheel:
-        metadata = email.message_from_bytes(wheel.read(f"raftlog-{version()}.dist-info/METADATA"))
+    with zipfile.ZipFile(clone / "dist" / f"raftlog-{VERSION}-py3-none-any.whl") as wheel:
+        metadata = email.message_from_bytes(wheel.read(f"raftlog-{VERSION}.dist-info/METADATA"))
     assert f"Source, {URL}" in metadata.get_all("Project-URL")
     assert "](docs/" not in metadata.get_payload()
     assert "already" in release().stderr
@@ -132,15 +129,15 @@ def test_release_creates_a_tag_or_changes_nothing(tmp_path: Path) -> None:
         pytest.skip("all but the signature has passed, which needs ssh-keygen")
     subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
     git("config", "gpg.format", "ssh")
-    git("tag", "--delete", f"v{version()}")
+    git("tag", "--delete", f"v{VERSION}")
     git("config", "user.signingkey", f"{key}-that-is-gone")
     assert step("check").returncode == step("tag").returncode == 1
     assert git("tag") == ""
     git("config", "user.signingkey", str(key))
     assert "is signed" in step("tag").stdout
-    git("tag", "--delete", f"v{version()}")
+    git("tag", "--delete", f"v{VERSION}")
     assert step("check").returncode == 0
     for each in (clone / "dist").iterdir():
         each.touch()
     assert "is signed" in step("tag").stdout
-    assert "BEGIN SSH SIGNATURE" in git("cat-file", "tag", f"v{version()}")
+    assert "BEGIN SSH SIGNATURE" in git("cat-file", "tag", f"v{VERSION}")

@@ -49,15 +49,6 @@ def site(tmp_path_factory):
 
 
 @pytest.mark.slow
-def test_the_site_keeps_the_addresses_of_earlier_releases(site):
-    pages = {old.partition("#")[0].replace(".md", ".html") for old in manual.moved()}
-    assert len(pages) > 100
-    assert [page for page in pages if not (site / page).exists()] == []
-    assert '?? "contributing/FORMAT.html"' in manual.read(site / "docs" / "FORMAT.html")
-    assert '"#the-store-is-away": "operate/archive.html#' in manual.read(site / "docs" / "ARCHIVE.html")
-
-
-@pytest.mark.slow
 def test_the_site_shows_warnings_as_boxes(site):
     assert '<div class="admonition warning">' in manual.read(site / "docs" / "process" / "basics.html")
     assert [page.name for page in site.rglob("*.html") if "<p>[!" in manual.read(page)] == []

@@ -50,10 +50,3 @@ def test_pointers_to_the_manual_lead_somewhere():
 )
 def test_dead_pointers_are_found(text, is_dead):
     assert bool(list(dead_pointers(text))) is is_dead
-
-
-def test_former_addresses_lead_to_the_manual_and_leave_no_stubs():
-    moved = manual.moved()
-    assert list(dead_pointers(" ".join(moved.values()))) == []
-    assert [old for old in moved if (manual.ROOT / old).exists()] == []
-    assert {old.partition("#")[0] for old in moved} <= moved.keys()

@@ -31,7 +31,7 @@ def data_dir(ray_session: None, tmp_path_factory: pytest.TempPathFactory) -> str
 
 
 def create_numbers(log: raftlog.Log, topic: str) -> None:
-    """Create a test's own input, because ``make test-all`` may run the tests of this file separately."""
+    """Create a test's own input, so that the tests of this file can run separately."""
     log.create_topic(topic, partitions=2)
     with log.producer() as producer:
         for number in range(2 * COUNT):

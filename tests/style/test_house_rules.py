@@ -115,7 +115,7 @@ def test_no_file_has_a_path_of_a_developers_machine() -> None:
 
 
 def test_shared_helpers_are_not_imported_from_test_files() -> None:
-    """A change to such a file would repeat every piece of ``make test-all``."""
+    """pytest imports test files under names of its own, so a second import would run such a file twice."""
     refuse(breaches(SOURCES, re.compile(r"^\s*from (\w+\.)*test_\w+ import")))
 
 

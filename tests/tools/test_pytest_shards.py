@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tools.all_tests.results import ROOT
 from tools.pytest_shards import parse_fraction, pytest_ignore_collect
+from tools.release.checkout import ROOT
 
 
 def collected(paths, shard, shards):

@@ -1,47 +1,37 @@
-"""Tests that the workflows for GitHub Actions run every piece of ``make test-all``, with what it needs."""
+"""Tests that the workflows for GitHub Actions run every long suite of the Makefile, with what it needs."""
 
 from __future__ import annotations
 
 import re
 import tomllib
-from fnmatch import fnmatch
 
-import pytest
 import yaml
 
 from tests.kubernetes.rig import cache
 from tests.machines import downloads
-from tools.all_tests.pieces import Settings, list_pieces
-from tools.all_tests.results import ROOT
+from tools.release.checkout import ROOT
 
 WORKFLOWS = {path.stem: yaml.safe_load(path.read_text()) for path in ROOT.glob(".github/workflows/*.yml")}
-SELECTIONS = [
-    only.split()
+MAKEFILE = (ROOT / "Makefile").read_text()
+SCHEDULED = {
+    word
     for name in ("nightly", "weekly")
-    for only in WORKFLOWS[name]["jobs"]["pieces"]["strategy"]["matrix"]["only"]
-]
+    for targets in WORKFLOWS[name]["jobs"]["make"]["strategy"]["matrix"]["targets"]
+    for word in targets.split()
+    if "=" not in word
+}
 
 
-@pytest.fixture(scope="module")
-def pieces():
-    """Return the pieces, as if every folder had tests with and without Ray."""
-    files = {str(path.relative_to(ROOT)): 1.0 for path in ROOT.glob("tests/**/test_*.py")}
-    settings = Settings(True, True, True, True, seeds=500, seed=1, minutes="15", inputs=10)
-    return list_pieces(settings, {"unit": files, "ray": files})
+def test_every_long_suite_is_scheduled():
+    sections = MAKEFILE[MAKEFILE.index("##@ Longer tests") : MAKEFILE.index("##@ Benchmarks")]
+    suites = set(re.findall(r"(?m)^([a-z-]+):.*## ", sections))
+    # `test-all` only combines other targets, and `newest` has a job of its own.
+    assert suites - SCHEDULED == {"test-all", "newest"}
+    assert WORKFLOWS["weekly"]["jobs"]["newest"]["steps"][-1] == {"run": "make newest"}
 
 
-def jobs_of(piece):
-    return [only for only in SELECTIONS if any(fnmatch(piece.name, pattern) for pattern in only)]
-
-
-def test_each_piece_runs_in_one_job_with_the_pieces_that_it_needs(pieces):
-    assert {piece.name: jobs_of(piece) for piece in pieces if len(jobs_of(piece)) != 1} == {}
-    assert all(jobs_of(needed) == jobs_of(piece) for piece in pieces for needed in piece.needs)
-
-
-def test_each_pattern_matches_a_piece(pieces):
-    patterns = [pattern for only in SELECTIONS for pattern in only]
-    assert [each for each in patterns if not any(fnmatch(piece.name, each) for piece in pieces)] == []
+def test_every_scheduled_target_exists():
+    assert [target for target in SCHEDULED if f"\n{target}:" not in MAKEFILE] == []
 
 
 def test_each_job_has_the_whole_history_and_ends_within_the_limit_of_its_host():
@@ -50,12 +40,14 @@ def test_each_job_has_the_whole_history_and_ends_within_the_limit_of_its_host():
     for job in jobs:
         assert (job["env"]["REQUIRE_RELEASES"], job["steps"][0]["with"]["fetch-depth"]) == ("yes", 0)
         assert job["timeout-minutes"] < 360
-        for target in re.findall(r"\bmake ([a-z-]+)", " ".join(step.get("run", "") for step in job["steps"])):
-            assert f"\n{target}:" in (ROOT / "Makefile").read_text()
+        for target in re.findall(
+            r"\bmake ([a-z][a-z-]*)", " ".join(step.get("run", "") for step in job["steps"])
+        ):
+            assert f"\n{target}:" in MAKEFILE
 
 
-def test_the_pieces_get_the_packages_that_the_rigs_and_the_tests_with_redis_need():
-    script = "\n".join(step.get("run", "") for step in WORKFLOWS["pieces"]["jobs"]["pieces"]["steps"])
+def test_the_jobs_get_the_packages_that_the_rigs_and_the_tests_with_redis_need():
+    script = "\n".join(step.get("run", "") for step in WORKFLOWS["make"]["jobs"]["make"]["steps"])
     installed = " ".join(re.findall(r"apt-get install (.*)", script.replace("\\\n", " "))).split()
     needed = {*cache.DEBIAN_PACKAGE_OF.values(), *downloads.DEBIAN_PACKAGE_OF.values(), "redis-server"}
     assert needed - set(installed) == set()

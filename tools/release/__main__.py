@@ -6,7 +6,7 @@ import argparse
 import signal
 import sys
 
-from tools.release import earlier_tests, installs, packages, platforms, tagging
+from tools.release import installs, packages, platforms, tagging
 from tools.release.checkout import ReleaseError
 from tools.release.description import repository_of
 
@@ -27,13 +27,11 @@ def main() -> None:
         "rows",
         nargs="*",
         metavar="ROW",
-        help="rows of the test matrix, such as 3.14-oldest-wheel or '3.14-newest-*' (default: all)",
+        help="rows of the test matrix, such as 3.14-wheel or '*-upgrade' (default: all)",
     )
-    earlier = steps.add_parser("earlier-tests", help="run tests of the last release against this code")
-    earlier.add_argument("arguments", nargs="*", metavar="ARGUMENT", help="arguments for pytest, after --")
-    steps.add_parser("needs", help="check that this machine and this clone have everything the steps need")
+    unchanged = steps.add_parser("unchanged", help="check that the working tree is exactly this commit")
+    unchanged.add_argument("commit")
     steps.add_parser("platforms", help="check that all dependencies have wheels for arm64 and macOS")
-    steps.add_parser("figures", help="commit the benchmark results")
     steps.add_parser("tag", help="tag the last commit, and sign the tag if git has a signing key")
     steps.add_parser("earlier-tags", help="create the missing tags of earlier releases")
     given = parser.parse_args()
@@ -43,12 +41,10 @@ def main() -> None:
         repository = repository_of(given.url) if given.url else None
         {
             "check": tagging.begin,
-            "needs": installs.check_needs,
-            "figures": tagging.commit_figures,
+            "unchanged": lambda: tagging.check_unchanged(given.commit),
             "packages": lambda: packages.build(repository),
             "platforms": platforms.resolve,
             "installs": lambda: installs.try_rows(given.rows),
-            "earlier-tests": lambda: earlier_tests.check(given.arguments),
             "tag": tagging.tag,
             "earlier-tags": tagging.tag_earlier_releases,
         }[given.step]()

@@ -12,6 +12,8 @@ import tomllib
 from pathlib import Path
 from typing import Any, Final
 
+from packaging.version import Version
+
 ROOT: Final = Path(__file__).resolve().parents[2]
 DIST: Final = ROOT / "dist"
 UV: Final = (sys.executable, "-m", "uv", "--quiet")
@@ -32,12 +34,18 @@ def version() -> str:
     return str(project()["version"])
 
 
+def is_in_development() -> bool:
+    """Return whether the version is one such as 2.0.0.dev0, which is never released."""
+    return Version(version()).is_devrelease
+
+
 def changes() -> str:
     """Return the changelog's section for the current version."""
-    pattern = rf"(?ms)^## {re.escape(version())}$(.*?)(?=^## |\Z)"
+    heading = f"{Version(version()).base_version} (unreleased)" if is_in_development() else version()
+    pattern = rf"(?ms)^## {re.escape(heading)}$(.*?)(?=^## |\Z)"
     if found := re.search(pattern, (ROOT / "CHANGELOG.md").read_text()):
         return found[1]
-    raise ReleaseError(f"CHANGELOG.md has no heading '## {version()}'")
+    raise ReleaseError(f"CHANGELOG.md has no heading '## {heading}'")
 
 
 def pythons() -> list[str]:

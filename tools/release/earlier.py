@@ -1,4 +1,4 @@
-"""Lists the previous releases. Tests open the data written by each of them, and upgrade from the latest."""
+"""Lists the previous releases. The tests of upgrades and the benchmarks start from the latest."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ RELEASES: Final = {
     "1.6.0": "08733bf7",
     "1.7.0": "e6a8370d",
     "1.8.0": "c23a1a5e",
+    "1.9.0": "97e64816",
 }
 """Maps each released version to its commit or tag, oldest first."""
 LAST_RELEASE: Final = list(RELEASES.values())[-1]

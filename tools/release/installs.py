@@ -1,8 +1,8 @@
 """Installs raftlog into fresh environments as a user would, and runs programs there on a private Ray cluster.
 
-Each row of the test matrix combines a Python version, the oldest or newest Ray that has a wheel for it, and
-an installation source. A row runs the README's example program and a program that was written for 0.1.0. The
-last row installs the previous release, and upgrades its cluster with the commands in the changelog.
+Each row of the test matrix combines a Python version with an installation source, and runs the README's
+example program. The last row installs the previous release, and upgrades its cluster with the commands in the
+changelog.
 """
 
 from __future__ import annotations
@@ -23,18 +23,13 @@ from pathlib import Path
 from typing import Final
 
 from tools import manual
-from tools.release.checkout import ROOT, UV, ReleaseError, changes, export, project, pythons, run, version
-from tools.release.earlier import LAST_RELEASE, RELEASES
+from tools.release.checkout import ROOT, UV, ReleaseError, changes, export, pythons, run, version
+from tools.release.earlier import LAST_RELEASE
 from tools.release.packages import sdist, wheel
 
 _PYTHONS: Final = ROOT / ".venv" / "pythons"
-_RESOLUTIONS: Final = {"oldest": "lowest-direct", "newest": "highest"}
 _COMMAND_TIMEOUT_S: Final = 900
 _README_RECORD: Final = "b'customer-7' {'amount': 12}"
-_OLD_PROGRAM: Final = ROOT / "tests" / "compat" / "programs" / "for_0_1_0.py"
-_RUN_SCRIPTS_PROGRAM: Final = (
-    "import runpy, sys\nfor each in sys.argv[1:]: runpy.run_path(each, None, '__main__')"
-)
 _FIRST_WRITE_PROGRAM: Final = """
 import raftlog
 log = raftlog.start()
@@ -52,23 +47,8 @@ sys.stdin.read()
 
 def rows() -> list[str]:
     sources = ("wheel", "sdist", "git")
-    names = [f"{python}-{ray}-{source}" for python in pythons() for ray in _RESOLUTIONS for source in sources]
-    return [*names, f"{pythons()[0]}-newest-upgrade"]
-
-
-def check_needs() -> None:
-    """Raise ReleaseError if this machine or clone cannot run the whole test matrix and all upgrade tests."""
-    _check_no_ray()
-    _upgrade_commands()
-    for python in pythons():
-        _interpreter(python)
-    for name, commit in RELEASES.items():
-        try:
-            run("git", "cat-file", "-e", f"{commit}^{{commit}}")
-        except ReleaseError:
-            raise ReleaseError(
-                f"this clone does not contain release {name} ({commit}): run `git fetch --unshallow --tags`"
-            ) from None
+    names = [f"{python}-{source}" for python in pythons() for source in sources]
+    return [*names, f"{pythons()[0]}-upgrade"]
 
 
 def try_rows(patterns: Sequence[str]) -> None:
@@ -83,7 +63,8 @@ def try_rows(patterns: Sequence[str]) -> None:
         if not patterns or any(fnmatch.fnmatch(row, pattern) for pattern in patterns):
             began = time.monotonic()
             try:
-                print(f"{row}: {_run_row(*row.split('-'))}, {time.monotonic() - began:.0f} s", flush=True)
+                _run_row(*row.split("-"))
+                print(f"{row}: passed in {time.monotonic() - began:.0f} s", flush=True)
             except ReleaseError as error:
                 print(f"{row}: FAILED: {error}", flush=True)
                 failed.append(row)
@@ -98,22 +79,18 @@ def _check_no_ray() -> None:
         )
 
 
-def _run_row(python: str, age: str, source: str) -> str:
+def _run_row(python: str, source: str) -> None:
     _check_no_ray()
-    ray = _ray_for(python, age)
     commit = run("git", "rev-parse", f"{LAST_RELEASE}^{{commit}}" if source == "upgrade" else "HEAD")
     given = {"wheel": str(wheel()), "sdist": str(sdist())}.get(source, f"git+{ROOT.as_uri()}@{commit}")
     # The prefix is short because the length of Unix socket paths is limited.
     with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:
-        user = _UserEnvironment(Path(name), python, given, ray)
+        user = _UserEnvironment(Path(name), python, given)
         if source == "upgrade":
             _upgrade(user)
         else:
-            user.expect(
-                ["python", "-c", _RUN_SCRIPTS_PROGRAM, "readme.py", _OLD_PROGRAM], _README_RECORD, "0.1.0"
-            )
+            user.expect(["python", "readme.py"], _README_RECORD)
         user.expect(["raftlog", "--version"], version())
-    return f"passed with {ray}"
 
 
 def _upgrade_commands() -> list[str]:
@@ -133,7 +110,7 @@ def _upgrade(user: _UserEnvironment) -> None:
         for line in _upgrade_commands():
             user.expect(["sh", "-c", f"cd clone && {line}"])
         both = (f"0 {_README_RECORD}", f"1 {_README_RECORD}")
-        user.expect(["python", "-c", _RUN_SCRIPTS_PROGRAM, "readme.py", _OLD_PROGRAM], *both, "0.1.0")
+        user.expect(["python", "readme.py"], *both)
         user.expect(["raftlog", "shutdown"])
 
 
@@ -142,11 +119,11 @@ class _UserEnvironment:
     raftlog.
     """
 
-    def __init__(self, folder: Path, python: str, raftlog: str, ray: str) -> None:
+    def __init__(self, folder: Path, python: str, raftlog: str) -> None:
         self.folder = folder
         programs = folder / "env" / "bin"
         run(*UV, "venv", "--seed", "--python", _interpreter(python), programs.parent)
-        run(*UV, "pip", "install", "--python", programs / "python", raftlog, ray, cwd=folder)
+        run(*UV, "pip", "install", "--python", programs / "python", raftlog, cwd=folder)
         (folder / "readme.py").write_text(manual.example("first-program"))
         ours = ("RAY_", "RAFTLOG_", "PYTHON", "XDG_", "VIRTUAL_ENV")
         self.environment = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
@@ -191,15 +168,6 @@ def _isolated_ray_environment(home: Path) -> dict[str, str]:
     sys.path.append(str(ROOT / "tests" / "ray"))
     nodes = importlib.import_module("ray_nodes")
     return dict(nodes.keep_to_itself(home) | nodes.PATIENT | nodes.SECRET | nodes.LOOPBACK)
-
-
-def _ray_for(python: str, age: str) -> str:
-    """Return the oldest or newest supported Ray that has a wheel for this Python, such as "ray==2.55.0"."""
-    allowed = next(each for each in project()["dependencies"] if re.match(r"ray\b", each))
-    choice = (f"--python-version={python}", f"--resolution={_RESOLUTIONS[age]}", "--only-binary=ray")
-    return run(
-        *UV, "pip", "compile", "-", *choice, "--no-deps", "--no-header", "--no-annotate", given=allowed
-    )
 
 
 def _interpreter(python: str) -> str:

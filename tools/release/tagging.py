@@ -7,14 +7,18 @@ from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
 
-from tools.release import figures
-from tools.release.checkout import ROOT, ReleaseError, changes, run, version
+from tools.release.checkout import ROOT, ReleaseError, changes, is_in_development, run, version
 from tools.release.earlier import RELEASES
 from tools.release.packages import sdist, wheel
 
 
 def begin() -> None:
     """Check for problems that would otherwise surface only after hours of tests, and record the commit."""
+    if is_in_development():
+        raise ReleaseError(
+            f"{version()} is a development version: remove its .dev part in pyproject.toml, and "
+            "'(unreleased)' in CHANGELOG.md"
+        )
     tags = run("git", "tag", "--list", "v[0-9]*").split()
     if f"v{version()}" in tags or version() in RELEASES:
         raise ReleaseError(f"{version()} has already been released: increase the version in pyproject.toml")
@@ -31,18 +35,14 @@ def begin() -> None:
     _record_commit()
 
 
-def commit_figures() -> None:
-    """Commit the benchmark results, so that the packages and the tag include them."""
-    _check_commit()
-    _check_clean(ignored=figures.PATHS)
-    if lacking := figures.lacking():
+def check_unchanged(commit: str) -> None:
+    """Raise ReleaseError unless the working tree has exactly the files of this commit."""
+    if (current := run("git", "rev-parse", "HEAD")) != commit:
         raise ReleaseError(
-            f"benchmark results are missing in {', '.join(lacking)}: check what the benchmarks skipped"
+            f"the release check began on commit {commit}, but the working tree is now at {current}: "
+            "start the check again"
         )
-    if run("git", "status", "--short"):
-        run("git", "add", "--all", *figures.PATHS)
-        run("git", "commit", "--message", f"Measure the figures of {version()}")
-        _record_commit()
+    _check_clean()
 
 
 def tag() -> None:
@@ -89,9 +89,8 @@ def tag_earlier_releases(releases: Mapping[str, str] = RELEASES, root: Path = RO
         print("Nothing has been published. To publish, run: git push origin", *missing)
 
 
-def _check_clean(ignored: tuple[str, ...] = ()) -> None:
-    spared = [f":(exclude){path}" for path in ignored]
-    if changed := run("git", "status", "--short", "--untracked-files=all", "--", ".", *spared):
+def _check_clean() -> None:
+    if changed := run("git", "status", "--short", "--untracked-files=all"):
         raise ReleaseError(f"the working tree must be clean for a release, so commit these first:\n{changed}")
 
 

@@ -1,11 +1,11 @@
-# Runs some pieces of `make test-all`. The nightly and the weekly workflow call this for each of their jobs.
-name: Pieces of make test-all
+# Runs targets of the Makefile. The nightly and the weekly workflow call this for each of their jobs.
+name: Long tests
 
 on:
   workflow_call:
     inputs:
-      only:
-        description: The patterns for ONLY=.
+      targets:
+        description: The targets and variables for make, separated by spaces.
         type: string
         required: true
 
@@ -13,12 +13,12 @@ permissions:
   contents: read
 
 jobs:
-  pieces:
+  make:
     runs-on: ubuntu-24.04
     timeout-minutes: 350  # A hosted job may take six hours.
     env:
       REQUIRE_RELEASES: "yes"
-      PIECES: ${{ inputs.only }}
+      TARGETS: ${{ inputs.targets }}
     steps:
       - uses: actions/checkout@v7
         with:
@@ -52,17 +52,12 @@ jobs:
           command -v runc || sudo apt-get install --yes --no-install-recommends runc
       # GitHub promises only 14 GB of free disk, and the Kubernetes rig alone takes 10 GB.
       - name: Make room for the Kubernetes rig
-        if: ${{ startsWith(inputs.only, 'kubernetes') }}
+        if: ${{ startsWith(inputs.targets, 'kubernetes') }}
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
-      # Several pieces need root for network namespaces, loop devices or containers.
-      - name: Run the pieces
+      # Several suites need root for network namespaces, loop devices or containers.
+      - name: Run the targets
         run: |
+          read -ra targets <<< "$TARGETS"
           sudo git config --global --add safe.directory "$PWD"
           sudo --preserve-env=REQUIRE_RELEASES,JAVA_HOME env "PATH=$PATH" "JAVA17_HOME=$JAVA_HOME_17_X64" \
-            make test-all ONLY="$PIECES"
-      - name: Keep the logs
-        if: ${{ !success() }}
-        uses: actions/upload-artifact@v7
-        with:
-          name: logs-${{ job.check_run_id }}
-          path: build/test-all/*.log
+            make --keep-going "${targets[@]}"
