@@ -81,7 +81,5 @@ def test_records_in_json(changes) -> None:
 def test_rows_of_tables(changes) -> None:
     table = damaged(b'id;at;note\r\n1;2026-01-01T10:00:00Z;"a;""b"\r\n2;2026-01-02;c\r\n', changes)
     with suppress(BadLine, ConfigError):
-        for record in Rows(
-            TextLines(io.BytesIO(table), universal_newlines=True, keep_endings=True), key="id", time="at"
-        ):
+        for record in Rows(TextLines(io.BytesIO(table)), key="id", time="at"):
             assert isinstance(msgspec.json.decode(record.value), dict)

@@ -3,6 +3,9 @@
 The default is that of Python's ``csv`` module: commas, and the header in the first line. Another layout is
 chosen only if the first rows show it clearly. If several layouts fit, an error tells the user which option to
 pass, because a wrong guess would drop rows or give every record the wrong field names.
+
+The sniffers of ``csv``, CleverCSV and DuckDB cannot replace this module, because they always guess. For
+example, they take a spreadsheet's title row for the header.
 """
 
 from __future__ import annotations

@@ -49,7 +49,7 @@ class Rows:
 
     def __init__(
         self,
-        lines: Iterable[bytes],
+        lines: Iterable[str],
         separator: str | None = None,
         key: str | None = None,
         time: str | None = None,
@@ -92,7 +92,7 @@ class Rows:
 
     def _rows_from_header(self) -> Iterator[tuple[int, list[str]]]:
         """Return the header and the rows below it, each with the number of its last line."""
-        lines = _decode_lines(self._lines)
+        lines = iter(self._lines)
 
         def read_ahead() -> Iterator[str]:
             """Return an iterator over the remaining lines that does not consume them."""
@@ -201,18 +201,6 @@ class Rows:
 
         if empty_rows:
             self._warn(f"skipped {empty_rows} row{'' if empty_rows == 1 else 's'} with only empty cells")
-
-
-def _decode_lines(lines: Iterable[bytes]) -> Iterator[str]:
-    for number, line in enumerate(lines, 1):
-        try:
-            text = line.decode()
-        except UnicodeDecodeError as error:
-            raise BadLine(
-                f"line {number} is not UTF-8: {error.reason} at byte {error.start}",
-                hint="convert the file: iconv -f WINDOWS-1252 -t UTF-8 FILE, if it comes from a spreadsheet",
-            ) from None
-        yield text
 
 
 def _misfit_error(number: int, cells: Sequence[str], header_number: int, header: Sequence[str]) -> BadLine:

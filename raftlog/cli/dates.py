@@ -1,10 +1,14 @@
 """Parses one date, with an optional time of day, as people and spreadsheets write it.
 
 Whether ``05/06/2024`` is in May or in June depends on the rest of the input, which ``time_column`` examines.
+
+dateutil cannot replace this module. It fills missing parts from today's date, ignores zones such as CET,
+inverts ``GMT+2``, and guesses the century.
 """
 
 from __future__ import annotations
 
+import calendar
 import contextlib
 import re
 from datetime import UTC, datetime, timedelta
@@ -16,20 +20,6 @@ Order: TypeAlias = Literal["day", "month"]
 """Whether the day or the month comes first in a date."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MONTHS: Final = (
-    "january",
-    "february",
-    "march",
-    "april",
-    "may",
-    "june",
-    "july",
-    "august",
-    "september",
-    "october",
-    "november",
-    "december",
-)
 _WEEKDAY: Final = r"(?:(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*\.?,? )?"
 _DAY: Final = r"(?P<day>\d\d?)(?:st|nd|rd|th|\.)?"
 _MONTH_NAME: Final = r"(?P<month>[a-z]{3,9})\.?"
@@ -180,7 +170,7 @@ def _with_plain_spaces(text: str) -> str:
 
 def _month_number(text: str) -> int:
     """Return the number of a month that is given as a number, a name, or the beginning of a name."""
-    matching_months = (number for number, name in enumerate(_MONTHS, 1) if name.startswith(text.lower()))
+    matching_months = (month.value for month in calendar.Month if month.name.startswith(text.upper()))
     return next(matching_months, None) or int(text)
 
 

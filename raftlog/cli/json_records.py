@@ -32,7 +32,7 @@ class _Record(msgspec.Struct, forbid_unknown_fields=True):
     offset: Any = None
 
 
-def json_records(lines: Iterable[bytes]) -> Iterator[Line]:
+def json_records(lines: Iterable[str]) -> Iterator[Line]:
     """Parse one record from each JSON object. Empty lines are ignored.
 
     An object is either on one line or, as ``rpk topic consume`` prints it, spread over several.
@@ -44,7 +44,7 @@ def json_records(lines: Iterable[bytes]) -> Iterator[Line]:
     for number, text in _objects(lines):
         try:
             record = decoder.decode(text)
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        except msgspec.DecodeError as error:
             record = _translate(number, text, error)
         yield Line(
             key=_bytes(record.key),
@@ -55,7 +55,7 @@ def json_records(lines: Iterable[bytes]) -> Iterator[Line]:
         )
 
 
-def _objects(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
+def _objects(lines: Iterable[str]) -> Iterator[tuple[int, bytes]]:
     """Yield the first line number and the text of each JSON object.
 
     A multi-line object ends at the first line that starts with "}". That brace cannot be part of a string,
@@ -63,7 +63,7 @@ def _objects(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
     """
     pending_lines: list[bytes] = []
     first_number = size = 0
-    for number, text in enumerate(lines, 1):
+    for number, text in enumerate(map(str.encode, lines), 1):
         if not pending_lines:
             if not text.strip():
                 continue
@@ -101,7 +101,7 @@ def _translate(number: int, text: bytes, error: Exception) -> _Record:
 
     try:
         decoded = msgspec.json.decode(text)
-    except msgspec.DecodeError, UnicodeDecodeError:
+    except msgspec.DecodeError:
         raise _invalid_record_error(number, error) from None
     if not isinstance(decoded, dict):
         raise _invalid_record_error(number, error)
@@ -201,9 +201,9 @@ def partitions_needed(stream: BinaryIO) -> int:
     needed = 0
     begin = stream.tell()
     try:
-        for _, text in _objects(TextLines(stream, universal_newlines=True)):
+        for _, text in _objects(TextLines(stream)):
             needed = max(needed, (decoder.decode(text).partition or 0) + 1)
-    except BadLine, msgspec.DecodeError, UnicodeDecodeError:
+    except BadLine, msgspec.DecodeError:
         pass
     finally:
         stream.seek(begin)

@@ -37,7 +37,7 @@ class JsonLines:
 
     def __init__(
         self,
-        lines: Iterable[bytes],
+        lines: Iterable[str],
         key: str | None,
         time: str | None,
         warn: Callable[[str], None],
@@ -66,7 +66,7 @@ class JsonLines:
 
 
 def _parse_lines(
-    lines: Iterable[bytes], key: str | None, time: str | None, warn: Callable[[str], None]
+    lines: Iterable[str], key: str | None, time: str | None, warn: Callable[[str], None]
 ) -> Iterator[UntimedRow]:
     """Yield each non-empty line as a record whose value is the line itself, after checking that it is JSON.
 
@@ -74,11 +74,11 @@ def _parse_lines(
     is passed on unparsed.
     """
     for number, line in enumerate(lines, 1):
-        value = line.strip()
+        value = line.encode().strip()
         if not value:
             continue
         try:
-            _ANY_DECODER.decode(value.decode())
+            _ANY_DECODER.decode(value)
         except _JSON_ERRORS as error:
             raise BadLine(f"line {number} is not valid JSON: {error}", hint=_ONE_PER_LINE_HINT) from None
 

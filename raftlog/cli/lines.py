@@ -1,11 +1,11 @@
-"""Reads the input of ``raftlog produce`` as lines of text, allowing for byte-order marks and Windows line
-endings.
+"""Reads the input of ``raftlog produce`` as lines of bytes or of UTF-8 text.
 
 ``json_records`` and ``csv_rows`` parse other input formats.
 """
 
 from __future__ import annotations
 
+import codecs
 import io
 import re
 from collections.abc import Iterable, Iterator
@@ -17,10 +17,10 @@ from raftlog.errors import InvalidRecord
 
 LINE_MAX_BYTES: Final = 256 * 1024 * 1024
 """The maximum line length. A batch holds at most 32 MiB, so no record needs a longer line, even as escaped
-JSON.
+JSON. A line of text is measured in characters.
 """
-_UTF8_BOM: Final = b"\xef\xbb\xbf"
-_UTF16_BOMS: Final = (b"\xff\xfe", b"\xfe\xff")
+_UNDECODED_BYTE: Final = re.compile("[\udc80-\udcff]")
+"""Matches what the error handler ``surrogateescape`` puts in the place of a byte that is not UTF-8."""
 _ERROR_PREVIEW_BYTES: Final = 40
 
 
@@ -77,54 +77,103 @@ class MissingSeparator(BadLine):
 
 
 class TextLines:
-    r"""Iterates lazily over the lines of a byte stream, including their newlines.
+    r"""Iterates lazily over the lines of UTF-8 text, for the formats CSV and JSON.
 
-    A byte-order mark is removed. If the first line ends with \r\n, that ending is converted to \n in all
-    lines.
-
-    Args:
-        stream: The input.
-        universal_newlines: If true, \n, \r\n and \r all end a line and are converted to \n. Old Macs, and
-            some spreadsheet exports even today, end rows with \r and use \n within cells.
-        keep_endings: If true, no line ending is converted. A CSV cell may contain any of them.
+    A byte-order mark is removed. \n, \r\n and \r all end a line. The endings are kept as they are, because a
+    CSV cell may contain any of them.
 
     Attributes:
         number: The number of the line that was read most recently.
     """
 
-    def __init__(
-        self, stream: BinaryIO, *, universal_newlines: bool = False, keep_endings: bool = False
-    ) -> None:
+    def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
-        self._has_universal_newlines = universal_newlines
-        self._keep_endings = keep_endings
+        self.number = 0
+
+    def __iter__(self) -> Iterator[str]:
+        """Yield the lines.
+
+        Raises:
+            BadLine: A line is not UTF-8, or is longer than LINE_MAX_BYTES.
+        """
+        # The wrapper decodes ahead of the current line, so its own error could not say which line is wrong.
+        text = io.TextIOWrapper(self._stream, "utf-8-sig", errors="surrogateescape", newline="")
+        try:
+            for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
+                self.number += 1
+                _check_length(line, self.number)
+                _check_text(line, self.number)
+                yield line
+        finally:
+            # Detach the wrapper, which would otherwise close the underlying stream. An abandoned generator
+            # may get here only after the stream was closed, and detaching would then raise an error.
+            if not text.closed:
+                text.detach()
+
+
+class ByteLines:
+    r"""Iterates lazily over the lines of a byte stream, including their newlines, without decoding them.
+
+    A leading UTF-8 byte-order mark is removed. If the first line ends with \r\n, that ending is converted to
+    \n in all lines.
+
+    Attributes:
+        number: The number of the line that was read most recently.
+    """
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
         self.number = 0
 
     def __iter__(self) -> Iterator[bytes]:
         """Yield the lines.
 
         Raises:
-            BadLine: The input is UTF-16, a line is longer than LINE_MAX_BYTES, or the lines end with a
-                carriage return only and ``universal_newlines`` is off.
+            BadLine: The input begins with the byte-order mark of UTF-16, a line is longer than
+                LINE_MAX_BYTES, or the lines end with a carriage return only.
         """
         is_windows = False
-        if self._has_universal_newlines:
-            lines = _universal_newline_lines(self._stream, self._keep_endings)
-        else:
-            lines = _lines(self._stream)
-
-        for line in lines:
+        for line in iter(partial(self._stream.readline, LINE_MAX_BYTES), b""):
             self.number += 1
-            # The first line shows the encoding and the line endings of the whole input.
             if self.number == 1:
-                _check_encoding(line)
-                line = line.removeprefix(_UTF8_BOM)
+                _reject_utf_16(line)
+                line = line.removeprefix(codecs.BOM_UTF8)
                 _reject_carriage_return_endings(line)
-                is_windows = line.endswith(b"\r\n") and not self._keep_endings
+                is_windows = line.endswith(b"\r\n")
 
-            if len(line) >= LINE_MAX_BYTES:
-                raise BadLine(f"line {self.number} exceeds the maximum line length ({LINE_MAX_BYTES} bytes)")
+            _check_length(line, self.number)
             yield line[:-2] + b"\n" if is_windows and line.endswith(b"\r\n") else line
+
+
+def _check_length(line: str | bytes, number: int) -> None:
+    if len(line) >= LINE_MAX_BYTES:
+        raise BadLine(f"line {number} exceeds the maximum line length ({LINE_MAX_BYTES} bytes)")
+
+
+def _check_text(line: str, number: int) -> None:
+    """Reject a line that was not valid UTF-8, and a first line with a NUL character.
+
+    Neither JSON nor a column's name can contain NUL, so such a line is not text in the expected encoding.
+    """
+    if number == 1 and "\0" in line:
+        raise BadLine(
+            "line 1 is not UTF-8 text: it has NUL characters",
+            hint="if the file is UTF-16, convert it: iconv -f UTF-16 -t UTF-8 FILE",
+        )
+    if not line.isascii() and (undecoded := _UNDECODED_BYTE.search(line)):
+        byte = undecoded[0].encode(errors="surrogateescape").hex()
+        raise BadLine(
+            f"line {number} is not UTF-8: character {undecoded.start() + 1} is the byte 0x{byte}",
+            hint="convert the file: iconv -f WINDOWS-1252 -t UTF-8 FILE, if it comes from a spreadsheet",
+        )
+
+
+def _reject_utf_16(first_line: bytes) -> None:
+    """Reject input that declares itself as UTF-16. Its lines would be split in the middle of a character."""
+    if first_line.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        raise BadLine(
+            "the input is UTF-16, but must be UTF-8", hint="convert it: iconv -f UTF-16 -t UTF-8 FILE"
+        )
 
 
 def _reject_carriage_return_endings(first_line: bytes) -> None:
@@ -136,35 +185,6 @@ def _reject_carriage_return_endings(first_line: bytes) -> None:
         raise BadLine(
             "the lines end with a carriage return only, but must end with a line feed",
             hint="convert them: tr '\\r' '\\n' < FILE",
-        )
-
-
-def _lines(stream: BinaryIO) -> Iterator[bytes]:
-    return iter(partial(stream.readline, LINE_MAX_BYTES), b"")
-
-
-def _universal_newline_lines(stream: BinaryIO, keep_endings: bool) -> Iterator[bytes]:
-    # Latin-1 maps each byte to one character.
-    text = io.TextIOWrapper(stream, "latin-1", newline="" if keep_endings else None)
-    try:
-        for line in iter(partial(text.readline, LINE_MAX_BYTES), ""):
-            yield line.encode("latin-1")
-    finally:
-        # Detach the text wrapper, which would otherwise close the underlying stream. An abandoned generator
-        # may get here only after the stream was closed, and detaching would then raise an error.
-        if not text.closed:
-            text.detach()
-
-
-def _check_encoding(first: bytes) -> None:
-    """Reject UTF-16 input, whose lines would be split in the middle of a character."""
-    text = first.rstrip(b"\r\n")
-    # Without a byte-order mark, ASCII text in UTF-16 is recognized by a zero in every other byte.
-    even, odd = text[0::2], text[1::2]
-    has_alternating_zeros = (not any(even) and all(odd)) or (not any(odd) and all(even))
-    if first.startswith(_UTF16_BOMS) or (len(text) >= 6 and has_alternating_zeros):
-        raise BadLine(
-            "the input is UTF-16, but must be UTF-8", hint="convert it: iconv -f UTF-16 -t UTF-8 FILE"
         )
 
 

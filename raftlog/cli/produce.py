@@ -162,10 +162,10 @@ def produce(
     """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of
     them.
 
-    Lines are treated as bytes, usually UTF-8. A leading byte-order mark is removed. An invalid line stops the
-    command, with an error that gives the line number and the number of records written before it. If stdin is
-    a file, the partition numbers in --json records and the order of day and month in dates are checked before
-    anything is written.
+    Lines are treated as bytes. With --csv, --json or --jsonl, they must be UTF-8. A leading byte-order mark
+    is removed. An invalid line stops the command, with an error that gives the line number and the number of
+    records written before it. If stdin is a file, the partition numbers in --json records and the order of
+    day and month in dates are checked before anything is written.
 
     The command fails if it cannot connect when it starts. If the brokers become unreachable later, it waits,
     and stops reading once its buffer is full. If the brokers reject a record, the command stops with an error

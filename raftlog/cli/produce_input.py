@@ -19,7 +19,7 @@ from raftlog.cli.csv_types import ColumnTypes
 from raftlog.cli.format import unescape
 from raftlog.cli.json_records import json_records
 from raftlog.cli.json_values import JsonLines, warn_if_json_input
-from raftlog.cli.lines import Line, TextLines, split_lines
+from raftlog.cli.lines import ByteLines, Line, TextLines, split_lines
 from raftlog.cli.session import say
 from raftlog.cli.time_column import TimeColumn
 
@@ -94,7 +94,7 @@ class InputReader:
         self._separator = None if given.key_separator is None else unescape(given.key_separator)
         self._times = TimeColumn(given.time_format, say)
         self._types: ColumnTypes | None = None
-        self._source: Rows | JsonLines | TextLines
+        self._source: Rows | JsonLines | TextLines | ByteLines
 
     @property
     def number(self) -> int:
@@ -127,22 +127,19 @@ class InputReader:
         if self._format.csv or self._format.jsonl:
             rows = self._source = self._rows(say)
             return rows
-        lines = self._source = self._lines()
         if self._format.json:
-            return json_records(lines)
+            text = self._source = TextLines(self._stream)
+            return json_records(text)
+        lines = self._source = ByteLines(self._stream)
         return warn_if_json_input(split_lines(lines, self._separator), self._format.key, say)
-
-    def _lines(self) -> TextLines:
-        given = self._format
-        is_text = given.csv or given.json or given.jsonl
-        return TextLines(self._stream, universal_newlines=is_text, keep_endings=given.csv)
 
     def _rows(self, warn: Callable[[str], None]) -> Rows | JsonLines:
         given = self._format
+        lines = TextLines(self._stream)
         if given.jsonl:
-            return JsonLines(self._lines(), key=given.key, time=given.time, warn=warn, times=self._times)
+            return JsonLines(lines, key=given.key, time=given.time, warn=warn, times=self._times)
         return Rows(
-            self._lines(),
+            lines,
             separator=SEPARATORS.get(given.separator_name or ""),
             key=given.key,
             time=given.time,

@@ -25,7 +25,7 @@ OBJECTS = [
 
 def rows(text: str | bytes, **options: Any) -> list[Any]:
     data = text if isinstance(text, bytes) else text.encode()
-    lines = TextLines(io.BytesIO(data), universal_newlines=True, keep_endings=True)
+    lines = TextLines(io.BytesIO(data))
     return [json.loads(each.value or b"") for each in Rows(lines, **options)]
 
 
@@ -128,7 +128,7 @@ def test_a_single_column_needs_no_separator() -> None:
 
 
 def test_excel_sep_line_sets_the_separator_and_counts_in_line_numbers() -> None:
-    found = Rows([b"sep=;\n", b"a;b,c\n", b"1;2,3\n"])
+    found = Rows(["sep=;\n", "a;b,c\n", "1;2,3\n"])
     assert [json.loads(each.value or b"") for each in found] == [{"a": "1", "b,c": "2,3"}]
     with pytest.raises(BadLine, match="line 3 has 1 cells"):
         rows("sep=;\na;b\n1\n")
@@ -341,10 +341,10 @@ def test_a_large_table_is_not_held_in_memory(monkeypatch: pytest.MonkeyPatch) ->
 
     def lines() -> Any:
         nonlocal read
-        yield b"a,b\n"
+        yield "a,b\n"
         while True:
             read += 1
-            yield b"%d,x\n" % read
+            yield f"{read},x\n"
 
     first = next(iter(Rows(lines())))
     assert json.loads(first.value or b"") == {"a": "1", "b": "x"}

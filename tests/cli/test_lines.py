@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import io
 import json
+import re
+import shutil
+import subprocess
 from collections.abc import Callable
 from typing import Any
 
@@ -11,7 +14,7 @@ import pytest
 
 from raftlog.cli import lines
 from raftlog.cli.json_records import json_records
-from raftlog.cli.lines import BadLine, Line, TextLines, split_lines
+from raftlog.cli.lines import BadLine, ByteLines, Line, TextLines, split_lines
 from raftlog.cli.progress import PATIENCE_S, Progress
 from raftlog.testing.local_cluster import LocalCluster
 
@@ -25,7 +28,7 @@ def ok(result: Any) -> str:
 
 
 def read(data: bytes, separator: bytes | None = b":") -> list[Line]:
-    return list(split_lines(TextLines(io.BytesIO(data)), separator))
+    return list(split_lines(ByteLines(io.BytesIO(data)), separator))
 
 
 @pytest.mark.parametrize(
@@ -43,10 +46,32 @@ def test_line_endings_and_byte_order_marks_do_not_change_the_records(data: bytes
     assert read(data) == [Line("käse".encode(), b"1"), Line(b"b", b"2")]
 
 
-@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
 def test_utf_16_input_is_rejected_with_a_clear_error(encoding: str) -> None:
     with pytest.raises(BadLine, match=r"UTF-16.*iconv -f UTF-16"):
-        read("abc:1\nb:2\n".encode(encoding))
+        read("\ufeffabc:1\nb:2\n".encode(encoding))
+
+
+@pytest.mark.skipif(shutil.which("iconv") is None, reason="iconv is not installed")
+@pytest.mark.parametrize(
+    ("mark", "encoding"),
+    [("\ufeff", "utf-16-le"), ("\ufeff", "utf-16-be"), ("", "utf-16-le"), ("", "cp1252")],
+)
+def test_the_advice_for_text_in_another_encoding_works(mark: str, encoding: str) -> None:
+    text = "item,price\r\nkäse,1 €\r\n"
+    data = (mark + text).encode(encoding)
+    with pytest.raises(BadLine, match="is not UTF-8") as raised:
+        list(TextLines(io.BytesIO(data)))
+    (command,) = re.findall(r"(iconv .*) FILE", raised.value.hint or "")
+    converted = subprocess.check_output(command.split(), input=data)
+    assert "".join(TextLines(io.BytesIO(converted))) == text
+
+
+def test_the_lines_before_invalid_text_are_read_and_the_error_names_its_place() -> None:
+    text = iter(TextLines(io.BytesIO("\ufeffä\r\nb\r".encode() + b"caf\xe9\n")))
+    assert [next(text), next(text)] == ["ä\r\n", "b\r"]
+    with pytest.raises(BadLine, match="line 3 is not UTF-8: character 4 is the byte 0xe9"):
+        next(text)
 
 
 def test_binary_input_is_preserved() -> None:
@@ -67,8 +92,11 @@ def test_endless_line_does_not_exhaust_memory(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(lines, "LINE_MAX_BYTES", 100)
     stream = io.BytesIO(b"a:1\n" + b"x" * 1000)
     with pytest.raises(BadLine, match="line 2 exceeds the maximum line length"):
-        list(split_lines(TextLines(stream), b":"))
+        list(split_lines(ByteLines(stream), b":"))
     assert stream.tell() <= 104
+    stream.seek(0)
+    with pytest.raises(BadLine, match="line 2 exceeds the maximum line length"):
+        list(TextLines(stream))
 
 
 @pytest.mark.parametrize(
@@ -83,7 +111,7 @@ def test_endless_line_does_not_exhaust_memory(monkeypatch: pytest.MonkeyPatch) -
 )
 def test_invalid_record_is_identified_in_the_error(line: bytes, said: str) -> None:
     with pytest.raises(BadLine, match=said):
-        list(json_records([line]))
+        list(json_records(TextLines(io.BytesIO(line))))
 
 
 @pytest.mark.slow

@@ -53,7 +53,7 @@ WRITTEN: dict[str, Any] = {
 
 
 def records(text: str) -> list[Line]:
-    return list(json_records(TextLines(io.BytesIO(text.encode()), universal_newlines=True)))
+    return list(json_records(TextLines(io.BytesIO(text.encode()))))
 
 
 @pytest.mark.parametrize("indent", [None, 2, 4], ids=["a line", "several lines", "more indented"])
