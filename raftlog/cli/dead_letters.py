@@ -80,7 +80,7 @@ def list_letters(
                 preview(letter.value),
                 preview(letter.reason),
             )
-        console().print(rows, markup=False)
+        console().print(rows)
 
     if len(fetched) > limit:
         print_pagination_hint(letters[-1].id)

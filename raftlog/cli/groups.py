@@ -90,7 +90,7 @@ def list_groups(
             # ``doubt`` is a label that warns that the lag may be wrong.
             group.doubt or (f"{len(stages)} stages" if len(stages) > 1 else ""),
         )
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 @app.command()
@@ -133,8 +133,8 @@ def _print_stages(stages: list[StageRow]) -> None:
     """Print the table of a pipeline's stages, with the throughput, lag and load of each."""
     figures = ("workers", "in/s", "out/s", "lag", "busy", "call", "batch")
     names = ("function", "reads", "writes")
-    # On a narrow terminal, the columns in ``names`` may be shortened, and those in ``optional`` may be
-    # dropped. The last column has no header, and holds notes.
+    # On a narrow terminal, the columns in ``names`` may wrap, and those in ``optional`` may be dropped.
+    # The last column has no header, and holds notes.
     rows = Table(
         "stage", *names, *figures, "", right=frozenset(figures), names=names, optional=("batch", "call")
     )
@@ -152,7 +152,7 @@ def _print_stages(stages: list[StageRow]) -> None:
             *_stage_figures(stage),
             _stage_notes(stage),
         )
-    console().print(rows, markup=False)
+    console().print(rows)
     console().print()
 
 
@@ -183,10 +183,10 @@ def _print_group(group: GroupDescription, cluster: str = "default", late: LateRe
     out.print()
 
     for table in _optional_tables(group):
-        out.print(table, markup=False)
+        out.print(table)
         out.print()
 
-    out.print(_offsets_table(group), markup=False)
+    out.print(_offsets_table(group))
     if group.held_back:
         out.print(f"\nopen transactions hold back {group.held_back:,} further offsets")
 
@@ -579,7 +579,7 @@ def _print_offsets(offsets: dict[TopicPartition, int], as_json: bool) -> None:
     rows = Table("topic", "partition", "offset", right=frozenset({"partition", "offset"}), names=("topic",))
     for place, offset in sorted(offsets.items()):
         rows.add_row(place.topic, str(place.partition), str(offset))
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 def _parse_reset_target(text: str, topic: str, partitions: list[int] | None) -> ResetTo:

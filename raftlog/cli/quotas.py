@@ -74,7 +74,7 @@ def list_quotas(ctx: typer.Context, cluster: ClusterOption = "default", as_json:
     for quota in sorted(quotas, key=lambda quota: (quota.user or "", quota.client_id or "")):
         limits = [_format_limit(name, quota.limits[name]) if name in quota.limits else "" for name in LIMITS]
         rows.add_row(_format_entity(quota.user), _format_entity(quota.client_id), *limits)
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 def _format_entity(name: str | None) -> str:

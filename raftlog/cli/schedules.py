@@ -150,7 +150,7 @@ def list_schedules(
             _time(schedule.last_ms),
             schedule.last_task or "-",
         )
-    console().print(rows, markup=False)
+    console().print(rows)
 
     for schedule in schedules:
         if schedule.problem:

@@ -146,7 +146,7 @@ def _print_settings(settings: SecurityConfig) -> None:
     for name, value in settings.model_dump(mode="json").items():
         text = ", ".join(map(str, value)) if isinstance(value, list) else format_setting(name, value or "")
         rows.add_row(name, text or "-", "" if name in settings.model_fields_set else "default")
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 def warn_if_unknown_user(principal: str, users: Collection[str]) -> None:

@@ -28,7 +28,7 @@ from raftlog.cli.session import (
     silence_library_stderr,
     waiting_for,
 )
-from raftlog.cli.tables import Table
+from raftlog.cli.tables import Cell, Styled, Table
 from raftlog.errors import RaftlogError
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 
@@ -310,8 +310,6 @@ def _watch(out: Console, watcher: Watcher) -> None:
 
 def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None = None) -> Table:
     """Build the table of brokers, including their rates if ``rates`` is given."""
-    from rich.markup import escape
-
     has_kafka = any(broker.kafka for broker in described.brokers)
     has_pods = any(broker.pod for broker in described.brokers)
     has_groups = any(broker.worker_group for broker in described.brokers)
@@ -328,9 +326,9 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
         colour = {"alive": "green", "draining": "yellow"}.get(broker.state, "red")
         rows.add_row(
             str(broker.id),
-            f"[{colour}]{broker.state}[/{colour}]",
-            *([escape(broker.pod)] if has_pods else []),
-            *([escape(broker.worker_group)] if has_groups else []),
+            Styled(broker.state, colour),
+            *([broker.pod] if has_pods else []),
+            *([broker.worker_group] if has_groups else []),
             str(broker.address),
             *([broker.kafka] if has_kafka else []),
             broker.node_id[:12],
@@ -348,10 +346,10 @@ def format_pod(broker: BrokerDescription) -> str:
     return " of ".join(f"{kind} {name}" for kind, name in parts if name)
 
 
-def _rate_cells(rates: Rates | None) -> list[str]:
+def _rate_cells(rates: Rates | None) -> list[Cell]:
     if rates is None:  # There are no rates for a broker that is down or has just restarted.
         return [""] * 4
-    elections = f"[yellow]{rates.elections}[/yellow]" if rates.elections else "0"
+    elections = Styled(str(rates.elections), "yellow") if rates.elections else "0"
     return [
         f"{rates.records_in:,.0f}",
         f"{rates.bytes_in / 1e6:.2f}",
@@ -378,24 +376,23 @@ def partitions_table(
     has_dirty = any(is_compacted(topic.config) for topic in topics)
     if has_dirty:
         headers.insert(-1, "dirty")
-    # On a narrow terminal, the columns in ``names`` may be shortened, and those in ``optional`` may be
-    # dropped.
+    # On a narrow terminal, the columns in ``names`` may wrap, and those in ``optional`` may be dropped.
     rows = Table(
         *headers, right=_NUMERIC_COLUMNS, names=("topic",), optional=("term", "dirty", "start", "replicas")
     )
 
     for topic in topics:
         for partition in topic.partitions:
-            cells = [
+            cells: list[Cell] = [
                 topic.name,
                 str(partition.index),
-                "[red]none[/red]" if partition.leader is None else str(partition.leader),
+                Styled("none", "red") if partition.leader is None else str(partition.leader),
                 str(partition.term),
                 " ".join(map(str, partition.replicas)),
                 str(partition.start_offset),
                 str(partition.committed),
                 str(partition.end_offset),
-                f"[yellow]{' '.join(map(str, partition.lagging))}[/yellow]",
+                Styled(" ".join(map(str, partition.lagging)), "yellow"),
             ]
             if record_rates is not None:
                 rate = record_rates.get((topic.name, partition.index))
@@ -412,8 +409,6 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
     If ``cluster`` is given, its internal partitions are included. Replicas with the same broker, state, lag
     and reason share a row.
     """
-    from rich.markup import escape
-
     names_by_cells: dict[tuple[str, ...], list[str]] = {}
     for name, partition in _named_partitions(topics, cluster):
         for replica in partition.replica_states:
@@ -428,7 +423,7 @@ def replicas_table(topics: list[TopicDescription], cluster: ClusterDescription |
     )
     for (broker, state, lag, reason), names in names_by_cells.items():
         more = f" and {len(names) - 1} more" if len(names) > 1 else ""
-        rows.add_row(escape(names[0]) + more, broker, f"[yellow]{state}[/yellow]", lag, escape(reason))
+        rows.add_row(names[0] + more, broker, Styled(state, "yellow"), lag, reason)
     return rows
 
 

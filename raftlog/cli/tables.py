@@ -1,82 +1,76 @@
-"""Borderless tables in the style of ``kubectl``, which fit the terminal without ever truncating a number.
+"""Borderless tables in the style of ``kubectl``, which rich lays out. No cell is ever truncated.
 
-Pipes and files get every column. If a table is wider than the terminal, these steps are applied in order
-until it fits:
+Pipes and files get every column, with one line for each row. If a table is wider than the terminal, these
+steps are applied in order until it fits:
 
 1. Drop empty columns, and wrap long headers.
 2. Drop optional columns, and list them in a last line.
-3. Shorten names.
-4. Spread each row over several lines.
+3. Wrap names and long texts.
+4. Show each cell on a line of its own, beside its header.
+
+rich is imported only when a table is printed, because importing it would slow down every command.
 """
 
 from __future__ import annotations
 
-import re
-import sys
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Final, Protocol, TypeAlias, runtime_checkable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 from raftlog.util.ensure import ensure
 from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
+    import rich.table
     from rich.console import Console, ConsoleOptions, RenderResult
+    from rich.segment import Segment
     from rich.text import Text
 
 _GAP: Final = 2
 """The number of spaces between two columns."""
-_INDENT: Final = 4
-"""The indentation of a row's continuation lines."""
-_NAME_PREFERRED_WIDTH: Final = 24
-"""The width to which names in a table may be shortened at first. If the table is still too wide, optional
-columns are dropped before names are shortened further.
-"""
-_NAME_MIN_WIDTH: Final = 8
+_LONG_TEXT_WIDTH: Final = 32
+"""A left-aligned column that is wider than this may wrap, even if it holds no names. Timestamps do not."""
+_WRAPPED_PREFERRED_WIDTH: Final = 24
+"""Optional columns are dropped before a column is wrapped to less than this width."""
+_WRAPPED_MIN_WIDTH: Final = 12
 
 
-@runtime_checkable
-class ShrinkableCell(Protocol):
-    """A table cell that knows how to shorten its own text. The text has no markup."""
+class Styled(NamedTuple):
+    """A cell with one of rich's styles, such as "red"."""
 
-    def within(self, width: int) -> str:
-        """Return the cell's text, shortened to fit ``width`` or, if that is impossible, as far as it
-        can be.
-        """
+    text: str
+    style: str
 
 
-Cell: TypeAlias = str | ShrinkableCell
+type Cell = str | Styled
 
 
-def width_of(text: str) -> int:
-    """Return the number of terminal columns that ``text`` occupies."""
-    from rich.cells import cell_len
+@dataclass(frozen=True, slots=True)
+class _Column:
+    header: str
+    cells: list[Text]
+    longest: int
+    """The width of the widest cell, in terminal columns."""
+    justify: Literal["left", "right"]
+    may_wrap: bool
 
-    return cell_len(text)
+    @property
+    def full_width(self) -> int:
+        return max(len(self.header), self.longest)
 
-
-def shortened(text: str, width: int) -> str:
-    """Shorten ``text`` to ``width`` terminal columns by replacing its middle with an ellipsis.
-
-    The end is kept because related names often share a prefix.
-    """
-    if width_of(text) <= width:
-        return text
-    head = ""
-    tail = ""
-    while width_of(head + text[len(head)]) <= width // 2:
-        head += text[len(head)]
-    while width_of(head + tail + text[-len(tail) - 1]) < width:
-        tail = text[-len(tail) - 1 :]
-    return f"{head}…{tail}"
+    def narrow_width(self, wrapped_width: int) -> int:
+        """Return the width with a wrapped header, and with cells wrapped to ``wrapped_width`` if they may."""
+        cells = min(self.longest, wrapped_width) if self.may_wrap else self.longest
+        return max([cells, *map(len, self.header.split())])
 
 
 class Table:
-    """A table that adapts to the width of the terminal when rich prints it.
+    """A table that adapts to the width of the terminal when rich prints it. Cells are never read as markup.
 
     Args:
         columns: The column headers.
         right: The columns to align to the right.
-        names: The columns whose text may be shortened, in the order in which they are shortened.
+        names: The columns whose cells may be wrapped.
         optional: The columns that may be dropped, least important first.
     """
 
@@ -88,57 +82,46 @@ class Table:
         optional: Sequence[str] = (),
     ) -> None:
         self._headers = columns
-        self._right_aligned_columns = right
-        self._shrinkable_columns = names
-        self._optional_columns = optional
+        self._right = right
+        self._names = names
+        self._optional = optional
         self._rows: list[tuple[Cell, ...]] = []
 
     def add_row(self, *cells: Cell) -> None:
-        """Add a row. Its cells may contain rich markup if the table is printed with markup enabled."""
+        """Add a row, with one cell for each column."""
         ensure(len(cells) == len(self._headers), cells)
         self._rows.append(cells)
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        """Render the table for rich. It is fitted to the width of a terminal, whereas a pipe or file gets all
-        of it.
-        """
-
-        def text_of(cell: Cell) -> Text | ShrinkableCell:
-            """Convert a string to rich's text, with its control characters escaped."""
-            if isinstance(cell, str):
-                cell = visible(cell)
-                return console.render_str(cell, markup=options.markup, highlight=False)
-            return cell
-
-        columns = [
-            _Column(
-                name,
-                [text_of(row[at]) for row in self._rows],
-                is_right=name in self._right_aligned_columns,
-                is_name=name in self._shrinkable_columns,
-            )
-            for at, name in enumerate(self._headers)
-        ]
-        if console.is_terminal:
-            yield from self._render_fitted(columns, options.max_width)
-        else:
-            yield from _render_lines([columns])
-
-    def _render_fitted(self, columns: list[_Column], width: int) -> Iterator[Text]:
+        """Fit the table to the width of a terminal. A pipe or a file gets all of it."""
         from rich.text import Text
 
-        left_out: list[str] = []
-        if _total_width(columns) > width and self._rows:
-            columns, left_out = self._drop_columns(columns, width)
-        self._narrow_columns(columns, width)
+        if not self._rows:
+            yield Text((" " * _GAP).join(self._headers).rstrip(), style="bold")
+            return
 
-        for line in _render_lines(_split_into_lines(columns, width)):
-            if line.cell_len > width:  # The line holds a single cell that is too wide, so wrap it.
-                line.no_wrap = False
-                line.overflow = "fold"
-            yield line
+        columns = [column for column in self._columns() if column.full_width]
+        full_width = _with_gaps([column.full_width for column in columns])
+        if not console.is_terminal or full_width <= options.max_width:
+            yield from _trimmed_lines(_unwrapped(columns), console, options.update_width(full_width))
+            return
+
+        columns, left_out = self._drop_columns(columns, options.max_width)
+        if _narrow_width(columns, _WRAPPED_MIN_WIDTH) <= options.max_width:
+            table = _wrapped(columns)
+        else:
+            table = _one_cell_per_line(columns, options.max_width)
+        yield from _trimmed_lines(table, console, options)
         if left_out:
             yield Text(f"a wider terminal also shows: {', '.join(reversed(left_out))}", style="dim")
+
+    def _columns(self) -> Iterator[_Column]:
+        for index, header in enumerate(self._headers):
+            cells = [_text_of(row[index]) for row in self._rows]
+            longest = max((cell.cell_len for cell in cells), default=0)
+            is_right = header in self._right
+            may_wrap = header in self._names or (not is_right and longest > _LONG_TEXT_WIDTH)
+            yield _Column(header, cells, longest, "right" if is_right else "left", may_wrap)
 
     def _drop_columns(self, columns: list[_Column], width: int) -> tuple[list[_Column], list[str]]:
         """Drop the empty columns, and then optional ones until the rest can fit in ``width``.
@@ -146,158 +129,93 @@ class Table:
         Returns:
             The remaining columns, and the headers of the optional columns that were dropped.
         """
-        columns = [column for column in columns if column.longest]
+        columns = [column for column in columns if column.longest] or columns
         left_out = []
-        for name in self._optional_columns:
-            if _total_width(columns, _NAME_PREFERRED_WIDTH) <= width:
+        for name in self._optional:
+            if _narrow_width(columns, _WRAPPED_PREFERRED_WIDTH) <= width:
                 break
             left_out += [column.header for column in columns if column.header == name]
             columns = [column for column in columns if column.header != name]
         return columns, left_out
 
-    def _narrow_columns(self, columns: list[_Column], width: int) -> None:
-        """Reduce the columns' widths until the table fits in ``width``, or as far as possible."""
-        in_order = sorted(columns, key=lambda column: self._shortening_order(column.header))
-        # The first round only wraps headers. The other two shorten names, each further than the one before.
-        for name_max in (None, _NAME_PREFERRED_WIDTH, _NAME_MIN_WIDTH):
-            for column in in_order:
-                excess = max(_total_width(columns) - width, 0)
-                column.width = max(column.width - excess, column.min_width(name_max))
 
-    def _shortening_order(self, name: str) -> int:
-        return (
-            self._shrinkable_columns.index(name)
-            if name in self._shrinkable_columns
-            else len(self._shrinkable_columns)
-        )
-
-
-class _Column:
-    """A table column and the width that is allotted to it."""
-
-    def __init__(
-        self, header: str, cells: Sequence[Text | ShrinkableCell], is_right: bool, is_name: bool
-    ) -> None:
-        self.header = header
-        self._cells = cells
-        self._is_right = is_right
-        self._is_name = is_name
-        self.longest = max(map(_length, cells), default=0)
-        self.width = max(len(header), self.longest)
-
-    def min_width(self, name_max: int | None) -> int:
-        """Return the column's minimum width if names are shortened to ``name_max``, or kept whole if that is
-        None.
-        """
-        longest_header_word = max(map(len, _split_header(self.header)))
-        if name_max is None or not self._is_name:
-            longest_cell = self.longest
-        else:
-            longest_cell = max((_length(cell, name_max) for cell in self._cells), default=0)
-        return min(max(longest_header_word, longest_cell), self.width)
-
-    def lines_of_header(self) -> list[Text]:
-        """Return the header, wrapped to the column's width."""
-        from rich.text import Text
-
-        lines = [""]
-        for word in _split_header(self.header):
-            if len(lines[-1] + word.rstrip()) <= self.width:
-                lines[-1] += word
-            else:
-                lines.append(word)
-        return [self._align_text(Text(line.rstrip(), style="bold")) for line in lines]
-
-    def cell(self, row: int) -> Text:
-        """Return the cell in ``row``, shortened or padded to the column's width."""
-        from rich.text import Text
-
-        content = self._cells[row]
-        if isinstance(content, ShrinkableCell):
-            return self._align_text(Text(content.within(self.width)))
-        if content.cell_len > self.width:
-            content = Text(shortened(content.plain, self.width), style=content.style)
-        return self._align_text(content.copy())
-
-    @property
-    def rows(self) -> int:
-        """The number of rows in the column."""
-        return len(self._cells)
-
-    def _align_text(self, text: Text) -> Text:
-        room = max(self.width - text.cell_len, 0)
-        if self._is_right:
-            text.pad_left(room)
-        else:
-            text.pad_right(room)
-        return text
-
-
-def _length(cell: Text | ShrinkableCell, max_width: int | None = None) -> int:
-    """Return a cell's width in terminal columns when it is shortened to ``max_width``, or its full width if
-    that is None.
-    """
-    if isinstance(cell, ShrinkableCell):
-        return width_of(cell.within(sys.maxsize if max_width is None else max_width))
-    return cell.cell_len if max_width is None else min(cell.cell_len, max_width)
-
-
-def _split_header(header: str) -> list[str]:
-    """Split a header at the spaces and hyphens where it may be wrapped."""
-    return re.findall(r"[^ -]+[ -]?", header) or [""]
-
-
-def _total_width(columns: Sequence[_Column], name_max: int | None = None) -> int:
-    """Return the table's width in terminal columns.
-
-    If ``name_max`` is given, return the smallest width that is possible when names are shortened to that
-    length.
-    """
-    widths = (column.width if name_max is None else column.min_width(name_max) for column in columns)
-    return sum(widths) + _GAP * (len(columns) - 1)
-
-
-def _split_into_lines(columns: Sequence[_Column], width: int) -> list[list[_Column]]:
-    """Split the columns into groups that each fit on one line of the given width."""
-    lines: list[list[_Column]] = [[]]
-    for column in columns:
-        indent = _INDENT if len(lines) > 1 else 0
-        if lines[-1] and indent + _total_width([*lines[-1], column]) > width:
-            lines.append([])
-        lines[-1].append(column)
-    return lines
-
-
-def _render_lines(lines: Sequence[Sequence[_Column]]) -> Iterator[Text]:
-    """Yield the lines of the header and of every row. ``lines`` lists the columns that go on each line of a
-    row.
-    """
-    for number, columns in enumerate(lines):
-        headers = [column.lines_of_header() for column in columns]
-        for at in range(max(map(len, headers), default=0)):
-            cells = [_header_line(header, at) for header in headers]
-            yield _join_cells(cells, number)
-
-    row_count = lines[0][0].rows if lines[0] else 0
-    for row in range(row_count):
-        for number, columns in enumerate(lines):
-            yield _join_cells([column.cell(row) for column in columns], number)
-
-
-def _header_line(header: Sequence[Text], index: int) -> Text:
-    """Return one line of a wrapped header, or spaces of the same width if the header has fewer lines."""
-    if index < len(header):
-        return header[index]
-    return header[0].blank_copy(" " * header[0].cell_len)
-
-
-def _join_cells(cells: Sequence[Text], line_number: int) -> Text:
+def _text_of(cell: Cell) -> Text:
+    """Convert a cell to rich's text, with its control characters escaped."""
     from rich.text import Text
 
-    line = Text(" " * _GAP).join(cells)
-    line.rstrip()
-    if line_number:
-        line.pad_left(_INDENT)
-    line.no_wrap = True
-    line.overflow = "ignore"
-    return line
+    return Text(visible(cell)) if isinstance(cell, str) else Text(visible(cell.text), style=cell.style)
+
+
+def _with_gaps(widths: Sequence[int]) -> int:
+    return sum(widths) + _GAP * (len(widths) - 1)
+
+
+def _narrow_width(columns: Sequence[_Column], wrapped_width: int) -> int:
+    return _with_gaps([column.narrow_width(wrapped_width) for column in columns])
+
+
+def _borderless(*, show_header: bool = True) -> rich.table.Table:
+    import rich.table
+
+    return rich.table.Table(
+        box=None, padding=(0, _GAP, 0, 0), pad_edge=False, header_style="bold", show_header=show_header
+    )
+
+
+def _unwrapped(columns: Sequence[_Column]) -> rich.table.Table:
+    from rich.text import Text
+
+    table = _borderless()
+    for column in columns:
+        table.add_column(Text(column.header), justify=column.justify, width=column.full_width, no_wrap=True)
+    # No cell wraps, so each column can be a single cell with one line for each row. rich renders a long
+    # listing three times as fast in that form.
+    table.add_row(*(Text("\n").join(column.cells) for column in columns))
+    return table
+
+
+def _wrapped(columns: Sequence[_Column]) -> rich.table.Table:
+    """Build a table in which rich divides the remaining width among the columns that may wrap."""
+    from rich.text import Text
+
+    table = _borderless()
+    for column in columns:
+        table.add_column(
+            Text(column.header, no_wrap=False),
+            justify=column.justify,
+            width=None if column.may_wrap else column.narrow_width(column.longest),
+            no_wrap=not column.may_wrap,
+            overflow="fold",
+        )
+    for row in zip(*(column.cells for column in columns), strict=True):
+        table.add_row(*row)
+    return table
+
+
+def _one_cell_per_line(columns: Sequence[_Column], width: int) -> rich.table.Table:
+    from rich.text import Text
+
+    table = _borderless(show_header=False)
+    # Wrap the headers before a number has to be wrapped.
+    cell_width = max(column.narrow_width(_WRAPPED_MIN_WIDTH) for column in columns)
+    table.add_column(style="bold", overflow="fold", max_width=max(width - _GAP - cell_width, 1))
+    table.add_column(overflow="fold")
+    for index in range(len(columns[0].cells)):
+        if index:
+            table.add_row()
+        for column in columns:
+            table.add_row(Text(column.header), column.cells[index])
+    return table
+
+
+def _trimmed_lines(table: rich.table.Table, console: Console, options: ConsoleOptions) -> Iterator[Segment]:
+    """Render a table without the spaces with which rich pads the ends of its lines."""
+    from rich.segment import Segment
+
+    for line in console.render_lines(table, options, pad=False):
+        while line and not line[-1].text.strip(" "):
+            line.pop()
+        if line:
+            line[-1] = line[-1]._replace(text=line[-1].text.rstrip(" "))
+        yield from line
+        yield Segment.line()

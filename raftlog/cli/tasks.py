@@ -68,7 +68,7 @@ def list_tasks(
             due = _time(task.due_ms) or "-"
             progress = preview(_format_progress(task))
             rows.add_row(task.id, task.state, str(task.failed), due, progress, preview(task.value))
-        console().print(rows, markup=False)
+        console().print(rows)
 
     if len(fetched) > limit:
         print_pagination_hint(tasks[-1].id)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections.abc import Sequence
 from functools import partial
@@ -31,7 +30,7 @@ from raftlog.cli.session import (
     waiting_for,
 )
 from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
-from raftlog.cli.tables import Cell, Table, shortened, width_of
+from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
 from raftlog.errors import ConfigError
 from raftlog.util.times import parse_time
@@ -49,8 +48,6 @@ GROUPS_SHOWN: Final = 3
 """The maximum number of groups that `raftlog topics list` shows per topic. Groups with the most lag come
 first.
 """
-_GROUP_NAME_MIN_WIDTH: Final = 12
-"""On narrow terminals, group names are not shortened below this many characters."""
 
 TopicArgument = Annotated[
     str, typer.Argument(metavar="TOPIC", help="Name of the topic.", autocompletion=complete_topic)
@@ -124,8 +121,7 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
     headers = ["topic", "partitions", "replicas", "records", "under-replicated"]
     if activities is not None:
         headers += ["size", "records/s", "lag"]
-    # On a narrow terminal, the columns in ``names`` may be shortened, and those in ``optional`` may be
-    # dropped.
+    # On a narrow terminal, the columns in ``names`` may wrap, and those in ``optional`` may be dropped.
     rows = Table(
         *headers,
         right=frozenset({"partitions", "records", "size", "records/s"}),
@@ -149,47 +145,25 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
     return rows
 
 
-def _activity_cells(activity: TopicActivity) -> list[Cell]:
+def _activity_cells(activity: TopicActivity) -> list[str]:
     rate = activity.records_per_s
     readers = activity.readers
     return [
         format_rounded_size(_size(activity.topic)),
         "?" if rate is None else f"{rate:,.1f}",
-        "?" if readers is None else GroupLagCell(readers),
+        "?" if readers is None else _format_lags(readers),
     ]
 
 
-class GroupLagCell:
-    """A table cell that lists a topic's consumer groups and their lag, largest lag first, as far as space
-    allows.
-    """
-
-    def __init__(self, readers: Sequence[Reader]) -> None:
-        self._readers = readers
-
-    def within(self, width: int) -> str:
-        """Return the text with as many groups as fit in ``width``. See
-        :class:`raftlog.cli.tables.ShrinkableCell`.
-        """
-        for shown in range(min(GROUPS_SHOWN, len(self._readers)), 0, -1):
-            text = self._format_readers(shown)
-            if width_of(text) <= width:
-                return text
-
-        if not self._readers:
-            return ""
-        width_without_name = width_of(self._format_readers(1)) - width_of(self._readers[0].group)
-        return self._format_readers(1, max(width - width_without_name, _GROUP_NAME_MIN_WIDTH))
-
-    def _format_readers(self, shown: int, name_max: int = sys.maxsize) -> str:
-        parts = [
-            f"{shortened(reader.group, name_max)} {reader.lag:,}"
-            + (f" ({reader.doubt})" if reader.doubt else "")
-            for reader in self._readers[:shown]
-        ]
-        if len(self._readers) > shown:
-            parts.append(f"and {len(self._readers) - shown} more")
-        return ", ".join(parts)
+def _format_lags(readers: Sequence[Reader]) -> str:
+    """List the first few of a topic's consumer groups, which are those with the largest lag."""
+    parts = [
+        f"{reader.group} {reader.lag:,}" + (f" ({reader.doubt})" if reader.doubt else "")
+        for reader in readers[:GROUPS_SHOWN]
+    ]
+    if len(readers) > GROUPS_SHOWN:
+        parts.append(f"and {len(readers) - GROUPS_SHOWN} more")
+    return ", ".join(parts)
 
 
 @app.command()

@@ -74,7 +74,7 @@ def list_transactions(
             str(len(transaction.partitions)),
             str(len(transaction.groups)),
         )
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 def _list_open(ctx: typer.Context, cluster: str, topic: str, as_json: bool) -> None:
@@ -108,7 +108,7 @@ def _list_open(ctx: typer.Context, cluster: str, topic: str, as_json: bool) -> N
             str(transaction.producer_id),
             str(transaction.epoch),
         )
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 @app.command()
@@ -152,7 +152,7 @@ def _print(transaction: TransactionDescription) -> None:
         rows.add_row(f"group {group}", "")
     if transaction.partitions or transaction.groups:
         out.print()
-        out.print(rows, markup=False)
+        out.print(rows)
 
 
 @app.command()

@@ -71,7 +71,7 @@ def list_users(
     rows = Table("user", "acls", "super user", right=frozenset({"acls"}), names=("user",))
     for user in users:
         rows.add_row(str(user["name"]), str(user["acls"]), "yes" if user["super_user"] else "")
-    console().print(rows, markup=False)
+    console().print(rows)
 
 
 @app.command(context_settings=_ALLOW_EXTRA_ARGS)

@@ -125,9 +125,11 @@ def _print_report(out: Console, folder: str, report: VerifyReport) -> None:
     """Print the result of verifying one broker's folder: its replicas, any notes and problems, and the
     verdict.
     """
+    from rich.markup import escape
+
     stopped = "shut down cleanly" if report.clean else "not shut down cleanly"
     broker = "unknown broker" if report.broker_id is None else f"broker {report.broker_id}"
-    out.print(f"[bold]{folder}[/bold]  {broker}, {stopped}")
+    out.print(f"[bold]{escape(folder)}[/bold]  {broker}, {stopped}")
 
     rows = Table(
         "topic",

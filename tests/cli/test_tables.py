@@ -10,12 +10,13 @@ import re
 from typing import Any
 
 import pytest
+from rich.cells import cell_len
 from rich.console import Console
 from rich.markup import escape
 
 from raftlog.cli import session
 from raftlog.cli.status import brokers_table, partitions_table
-from raftlog.cli.tables import Table, shortened, width_of
+from raftlog.cli.tables import Styled, Table
 from raftlog.cli.topics import topics_table
 from raftlog.client.admin.activity import TopicActivity
 from raftlog.client.admin.descriptions import (
@@ -78,13 +79,16 @@ def test_numbers_are_not_truncated_and_lines_fit_the_terminal(name: str, width: 
 
 
 def test_least_important_columns_are_dropped_first_and_listed() -> None:
-    wide, narrow = printed(listed("orders"), 140), printed(listed("orders"), 80)
+    wide, narrow = printed(listed("orders"), 140), printed(listed("orders"), 70)
     assert "under-" not in narrow, "the empty under-replicated column should be dropped"
     assert "a wider terminal also shows: " in narrow.splitlines()[-1]
     assert "replicas" in narrow.splitlines()[-1]
     assert "wider" not in wide
-    assert "search-indexer-0 42,381 (not committed), and 2 more" in narrow
-    assert "and 2 more" not in printed(listed("orders"), 200)
+    assert {"42,381", "42,380", "42,379"} <= set(narrow.split())
+
+
+def test_only_the_groups_with_the_largest_lag_are_named() -> None:
+    assert printed(listed("orders", groups=5), 250).endswith("-2 42,379 (not committed), and 2 more\n")
 
 
 def test_pipes_get_every_column_in_one_line() -> None:
@@ -101,7 +105,7 @@ def test_numbers_are_never_truncated_in_any_table() -> None:
     draw = random.Random(1)
     for _ in range(200):
         count = draw.randint(1, 9)
-        headers = [f"{'column-' * draw.randint(0, 2)}c{at}" for at in range(count)]
+        headers = [f"{'column-' * draw.randint(0, 2)}{letter}" for letter in "abcdefghi"[:count]]
         right = frozenset(each for each in headers if draw.random() < 0.6)
         table = Table(*headers, right=right, names=[each for each in headers if each not in right])
         numbers = []
@@ -111,25 +115,51 @@ def test_numbers_are_never_truncated_in_any_table() -> None:
             table.add_row(*(row[each] if each in right else "é日" * len(row[each]) for each in headers))
         width = draw.randint(20, 150)
         text = printed(table, width)
-        assert all(width_of(line) <= width for line in text.splitlines()), text
+        assert all(cell_len(line) <= width for line in text.splitlines()), text
         assert sorted(filter(str.isdecimal, text.split())) == sorted(numbers), text
 
 
-def test_markup_is_interpreted_only_where_intended() -> None:
-    table = Table("name", "state", names=("name",))
-    table.add_row(escape("[red]:smile:"), "[green]alive[/green]")
-    assert printed(table, 80).split() == ["name", "state", "[red]:smile:", "alive"]
-    raw = Table("name")
-    raw.add_row("[red]:smile:[/x]")
-    assert printed(raw, 80, markup=False).split() == ["name", "[red]:smile:[/x]"]
+@pytest.mark.parametrize(("width", "terminal"), [(80, False), (80, True), (32, True), (22, True)])
+def test_cells_and_headers_are_never_read_as_markup(width: int, terminal: bool) -> None:
+    table = Table("[b]name", "[i]state", "empty" * 4)
+    table.add_row("[red]:x:[/x]", Styled("[/y]alive", "green"), "")
+    words = printed(table, width, terminal=terminal).split()
+    assert {"[b]name", "[i]state", "[/y]alive"} <= set(words)
+    assert "[red]:x:[/x]" in "".join(words)
 
 
-def test_names_are_shortened_in_the_middle() -> None:
-    assert shortened("orders", 6) == "orders"
-    assert shortened("orders.v1", 8) == "orde….v1"
-    assert shortened("日本語のトピック", 9) == "日本…ック"
-    for width in range(1, 20):
-        assert width_of(shortened("日本語 and letters", width)) <= width
+def test_only_a_styled_cell_gets_its_colour() -> None:
+    table = Table("state")
+    for cell in ("first", Styled("second", "red"), "third"):
+        table.add_row(cell)
+    out = Console(file=io.StringIO(), force_terminal=True, color_system="standard", no_color=False)
+    with out.capture() as captured:
+        out.print(table)
+    assert captured.get().splitlines()[1:] == ["first", "\x1b[31msecond\x1b[0m", "third"]
+
+
+def test_a_pipe_gets_aligned_rows_of_any_length_without_trailing_spaces() -> None:
+    table = Table("name", "lag", "note", right=frozenset({"lag"}), names=("name",))
+    table.add_row("日本", "12345", "")
+    table.add_row("a\nb", "", "x " * 200 + "x")
+    table.add_row("", "7", "")
+    assert printed(table, 80, terminal=False).splitlines() == [
+        "name        lag  note",
+        "日本      12345",
+        "a\\u000ab         " + "x " * 200 + "x",
+        "              7",
+    ]
+
+
+@pytest.mark.parametrize("width", [10, 80])
+def test_a_table_without_rows_shows_its_headers(width: int) -> None:
+    assert printed(Table("partition", "offset", "lag"), width).split() == ["partition", "offset", "lag"]
+
+
+def test_a_long_name_is_wrapped_and_stays_whole() -> None:
+    table = Table("name", "lag", right=frozenset({"lag"}), names=("name",))
+    table.add_row(LONG, "12345")
+    assert printed(table, 47).splitlines()[1:] == [f"{LONG[:40]}  12345", LONG[40:]]
 
 
 @pytest.mark.slow
@@ -144,7 +174,7 @@ def test_names_cannot_inject_terminal_escapes(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setenv("COLUMNS", "300")
     for name in ("billing\x1b[2J\x9b1A\x07", *make_names(random.Random(9), 50)):
         for show in (
-            lambda name=name: session.console().print(_table_of(name), markup=False),
+            lambda name=name: session.console().print(_table_of(name)),
             lambda name=name: session.console().print(f"group [bold]{escape(name)}[/bold]"),
             lambda name=name: session.write_out(f"{name}\n".encode()),
             lambda name=name: session.print_error(UnknownGroup(f"there is no group {name}")),
