@@ -33,6 +33,7 @@ import ray
 import ray.data
 from pyiceberg.catalog import Catalog, load_catalog
 from rich.console import Console
+from tenacity import retry, retry_if_exception_type, stop_after_delay, wait_fixed
 
 import raftlog
 from flights import start_ray
@@ -197,18 +198,18 @@ class Chaos:
                 raise TimeoutError("timed out waiting for a worker to kill")
             time.sleep(0.01)
 
+    @retry(
+        stop=stop_after_delay(STALL_TIMEOUT_S),
+        wait=wait_fixed(0.1),
+        retry=retry_if_exception_type((RaftlogError, TimeoutError)),
+        reraise=True,
+    )
     def _alive(self) -> list[int]:
         """Wait until all brokers are alive, so that the next kill leaves a majority, and return their ids."""
-        deadline = time.monotonic() + STALL_TIMEOUT_S
-        while time.monotonic() < deadline:
-            try:
-                brokers = self._log.describe_cluster().brokers
-            except RaftlogError:
-                continue
-            if all(broker.state == "alive" for broker in brokers):
-                return [broker.id for broker in brokers]
-            time.sleep(0.1)
-        raise TimeoutError("timed out waiting for a killed broker to restart")
+        brokers = self._log.describe_cluster().brokers
+        if any(broker.state != "alive" for broker in brokers):
+            raise TimeoutError("timed out waiting for a killed broker to restart")
+        return [broker.id for broker in brokers]
 
 
 # -- verification

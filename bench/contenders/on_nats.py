@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import uvloop
 from _report import find_program
+from tenacity import AsyncRetrying, stop_after_delay, wait_fixed
 
 from contenders.base import (
     MESSAGE_BYTES_MAX,
@@ -76,15 +77,11 @@ class NatsServers(System):
 
     async def _ready(self) -> None:
         """Wait until a stream can be created."""
-        deadline = time.monotonic() + CREATE_TIMEOUT_S
-        while True:
-            try:
-                await make_stream(self, "ready", timeout=ASK_AGAIN_S)
-                break
-            except Exception as error:  # a cluster without a leader fails in several ways
-                if time.monotonic() > deadline:
-                    raise Unavailable(f"{self.name}: no stream can be created: {error!r}") from error
-                await asyncio.sleep(0.1)
+        retrying = AsyncRetrying(stop=stop_after_delay(CREATE_TIMEOUT_S), wait=wait_fixed(0.1), reraise=True)
+        try:
+            await retrying(make_stream, self, "ready", timeout=ASK_AGAIN_S)
+        except Exception as error:  # a cluster without a leader fails in several ways
+            raise Unavailable(f"{self.name}: no stream can be created: {error!r}") from error
         async with connected(self) as (_, jetstream):
             await jetstream.delete_stream("ready")
 

@@ -4,9 +4,8 @@ data.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
 
@@ -110,13 +109,10 @@ def health(
     from raftlog.client.admin.health import check
 
     with connected(ctx, cluster, explain=False) as log:
-        with waiting_for(WAITING_FOR_BROKERS):
-            report = check(log, lag_max, DESCRIBE_TIMEOUT_S)
-        deadline = time.monotonic() + ELECTION_S
         # Retry, because a leader election may be in progress.
-        while report.state == "failing" and time.monotonic() < deadline:
-            time.sleep(RETRY_INTERVAL_S)
-            report = check(log, lag_max, DESCRIBE_TIMEOUT_S)
+        report = _check_patiently(
+            lambda: check(log, lag_max, DESCRIBE_TIMEOUT_S), is_bad=lambda report: report.state == "failing"
+        )
 
     if as_json:
         print_json(health_json(report))
@@ -167,13 +163,29 @@ def _find_local_fault(log: Log, stored: Mapping[int, str | None]) -> str:
     from raftlog.client.admin.health import look_at
     from raftlog.client.admin.readiness import why_not_ready
 
+    # Retry, because a busy follower can lag briefly.
+    return _check_patiently(
+        lambda: why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=stored), is_bad=bool
+    )
+
+
+def _check_patiently[T](check: Callable[[], T], is_bad: Callable[[T], bool]) -> T:
+    """Return the result of a check. If it is bad, repeat the check for as long as an election may take."""
+    from tenacity import RetryError, Retrying, retry_if_result, stop_after_delay, wait_fixed
+
+    # The time for retries begins after the first check, which may have had to wait for the brokers.
     with waiting_for(WAITING_FOR_BROKERS):
-        why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=stored)
-    deadline = time.monotonic() + ELECTION_S
-    while why and time.monotonic() < deadline:  # Retry, because a busy follower can lag briefly.
-        time.sleep(RETRY_INTERVAL_S)
-        why = why_not_ready(*look_at(log, DESCRIBE_TIMEOUT_S), stored=stored)
-    return why
+        first = check()
+    if not is_bad(first):
+        return first
+
+    retrying = Retrying(
+        retry=retry_if_result(is_bad), stop=stop_after_delay(ELECTION_S), wait=wait_fixed(RETRY_INTERVAL_S)
+    )
+    try:
+        return retrying(check)
+    except RetryError as error:
+        return cast("T", error.last_attempt.result())
 
 
 def _report_readiness(ctx: typer.Context, cluster: str, as_json: bool, allow_shutdown: bool) -> None:
