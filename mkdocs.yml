@@ -31,6 +31,27 @@ plugins:
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)'
       fields: {title: {boost: 15}}
       pipeline: [stemmer, stopWordFilter, trimmer]
+  # The pages docs/reference/api-*.md list the names to describe. tools/reference/docstrings.py converts their docstrings.
+  - mkdocstrings:
+      enable_inventory: false
+      handlers:
+        python:
+          options:
+            extensions: [tools/reference/docstrings.py]
+            allow_inspection: false  # Importing some modules would import Ray.
+            docstring_style: null
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            line_length: 80
+            show_bases: false
+            show_if_no_docstring: true
+            show_overloads: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
 
 markdown_extensions:
   - admonition

@@ -41,7 +41,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     """Return the files of the site: the theme's files, all pages, and every file that they link to."""
     found = {each.src_uri: each for each in files if each.src_dir != config.docs_dir}
     for name in map(str, [*config.extra_css, *config.extra_javascript]):
-        found[name] = File(name, str(manual.ROOT), config.site_dir, False)
+        if not name.startswith("assets/"):  # mkdocstrings adds a style sheet there, and writes it itself.
+            found[name] = File(name, str(manual.ROOT), config.site_dir, False)
     listed = {manual.name_of(page) for page in manual.pages()}
     waiting = [manual.name_of(page) for page in manual.pages()]
     while waiting:

@@ -27,7 +27,10 @@ This package does not need Ray. ``raftlog.data`` uses it to read and write topic
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from raftlog.schemas.registry import Registry
 
 __all__ = ["Registry"]
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import ast
+import importlib
 from collections.abc import Iterator
 
 import pytest
 
 import raftlog
 from tools.manual import ROOT
-from tools.reference import source
 
 
 def imported_names(program: str) -> Iterator[str]:
@@ -26,13 +26,16 @@ def is_public(path: str) -> bool:
         return name in raftlog.__all__
     if not is_public(module):
         return False
-    return name in source.exported(module) if source.find(module, "__all__") else not name.startswith("_")
+    exported = getattr(importlib.import_module(module), "__all__", None)
+    return not name.startswith("_") if exported is None else name in exported
 
 
 def internal_imports(program: str) -> list[str]:
     return [each for each in imported_names(program) if each.startswith("raftlog.") and not is_public(each)]
 
 
+# Importing ray.serve causes this warning.
+@pytest.mark.filterwarnings("ignore::pydantic.PydanticDeprecatedSince20")
 def test_examples_import_only_public_names() -> None:
     found = {path.name: internal_imports(path.read_text()) for path in (ROOT / "examples").rglob("*.py")}
     assert {name: imports for name, imports in found.items() if imports} == {}

@@ -30,7 +30,11 @@ def test_the_pages_for_users_have_lower_case_names_in_a_folder():
 
 def test_the_index_links_to_all_pages():
     index = manual.DOCS / "README.md"
-    linked = {index.parent / each.partition("#")[0] for each in manual.links(manual.read(index))}
+    linked = {
+        page.parent / each.partition("#")[0]
+        for page in (index, manual.REFERENCE / "api.md")
+        for each in manual.links(manual.read(page))
+    }
     assert {page for page in manual.hand_written() if manual.DOCS in page.parents} - {index} - linked == set()
 
 
@@ -46,6 +50,18 @@ def site(tmp_path_factory):
     command = [sys.executable, "-m", "mkdocs", "build", "--site-dir", str(folder)]
     subprocess.run(command, cwd=manual.ROOT, check=True)
     return folder
+
+
+@pytest.mark.slow
+def test_the_api_pages_show_signatures_and_link_the_names_in_docstrings(site):
+    page = manual.read(site / "docs" / "reference" / "api-records.html")
+    once = page[page.index('id="raftlog.Log.once"') : page.index('id="raftlog.Log.consumer"')]
+    assert "-&gt; OnceTransaction" in re.sub("<.*?>", "", once)
+    assert 'href="#raftlog.Log.producer"' in once
+    assert 'href="errors.html#producerfenced"' in once
+    assert "positions_for_commit" not in page
+    pages = site.glob("docs/reference/api*.html")
+    assert [page.name for page in pages if re.search(r":(meth|func|class|attr):", manual.read(page))] == []
 
 
 @pytest.mark.slow

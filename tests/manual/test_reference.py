@@ -12,7 +12,6 @@ from raftlog.telemetry import catalogue
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from tools import manual
 from tools.reference import environment, errors, metrics, pages
-from tools.reference.api_subjects import SUBJECTS
 from tools.reference.markdown import inline, prose
 from tools.reference.permission_needs import NEEDS
 from tools.reference.permissions import ALLOWS
@@ -27,19 +26,6 @@ def test_the_reference_and_the_figures_are_those_of_the_source():
     assert [manual.name_of(page) for page in pages.stale()] == [], (
         f"these pages are out of date: run {pages.COMMAND}"
     )
-
-
-def test_the_index_of_the_api_has_an_anchor_and_a_link_for_each_name():
-    """Links to ``api.md`` from outside the manual rely on these anchors."""
-    index = manual.read(manual.REFERENCE / "api.md")
-    linked = set(re.findall(r'<a id="(\w+)"></a>\[.*?\]\(([\w.-]+)#\1\)', index))
-    described = {
-        (manual.anchor(heading), page)
-        for page in SUBJECTS
-        for heading in re.findall(r"(?m)^##+ (.*)", manual.read(manual.REFERENCE / page))
-    }
-    assert ("logprocess", "api-processing.md") in linked
-    assert linked == described
 
 
 def test_each_error_has_a_cause_and_a_remedy():

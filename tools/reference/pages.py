@@ -7,7 +7,6 @@ from typing import Final
 
 from tools import manual
 from tools.reference import (
-    api,
     commands,
     environment,
     errors,
@@ -26,7 +25,6 @@ COMMAND: Final = "python -m tools.reference"
 def reference() -> dict[str, str]:
     """Return the Markdown of each generated page, by file name."""
     made = {
-        **api.pages(),
         "errors.md": errors.page(),
         "commands.md": commands.page(),
         "settings.md": settings.page(),
