@@ -721,8 +721,7 @@ class TooManyOnceIds(RaftlogError):
     hint = (
         "try again when older ids have expired, send more records in each block, or restart the brokers with "
         "a higher once_ids_max. A shorter once_id_expiry_ms also raises the rate of blocks, but a retry that "
-        "comes later than that writes its records again. The default limit rises when the cluster is "
-        "upgraded to feature level 12"
+        "comes later than that writes its records again"
     )
 
 

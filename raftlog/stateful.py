@@ -144,8 +144,6 @@ class EventTime:
         ConfigError: An argument is invalid.
     """
 
-    hold_ms = 0  # for instances that an older release has pickled
-
     def __init__(
         self,
         lateness: Span,

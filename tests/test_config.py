@@ -4,29 +4,27 @@ environment."""
 from __future__ import annotations
 
 import pickle
-from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftlog import environment, serde
-from raftlog.broker.metadata.topic_config import check_level
+from raftlog import serde
 from raftlog.config import (
     DAY_MS,
     BrokerConfig,
     ConsumerConfig,
-    Environment,
     ProducerConfig,
     Settings,
     TopicConfig,
     default_data_dir,
     validate_topic_name,
 )
-from raftlog.errors import ConfigError, InvalidTopic, NeedsUpgrade
+from raftlog.environment import Environment
+from raftlog.errors import ConfigError, InvalidTopic
 from raftlog.record.types import TopicPartition
 
-ALL = [TopicConfig, ProducerConfig, ConsumerConfig, BrokerConfig, Environment]
+ALL = [TopicConfig, ProducerConfig, ConsumerConfig, BrokerConfig]
 
 
 # -- names -------------------------------------------------------------------------------------------------
@@ -165,9 +163,6 @@ def test_a_value_that_promises_unsupported_behaviour_is_rejected(
 def test_kafkas_flush_interval_is_accepted_where_every_record_is_synced() -> None:
     never = 2**63 - 1
     assert TopicConfig.model_validate({"flush.ms": str(never)}).flush_interval_ms == never
-    check_level({"flush_interval_ms": never}, 2)
-    with pytest.raises(NeedsUpgrade, match="flush_interval_ms"):
-        check_level({"flush_interval_ms": never}, 1)
 
 
 def test_compaction_settings_may_be_written_as_in_kafka() -> None:
@@ -322,17 +317,14 @@ def test_producer_semantics_set_acks_and_reject_conflicting_values(semantics: An
 
 
 def test_consumer_semantics() -> None:
-    assert ConsumerConfig(semantics="at-most-once", group="g").enable_auto_commit
-    assert not ConsumerConfig(semantics="at-least-once").enable_auto_commit
+    assert ConsumerConfig(semantics="at-most-once", group="g").commits_before_processing
+    assert not ConsumerConfig(semantics="at-least-once").commits_before_processing
     exactly = ConsumerConfig(semantics="exactly-once")
-    assert (exactly.enable_auto_commit, exactly.isolation) == (False, "read_committed")
-    assert not ConsumerConfig.model_validate(
-        {"semantics": "exactly-once", "enable_auto_commit": "false"}
-    ).group
+    assert (exactly.commits_before_processing, exactly.isolation) == (False, "read_committed")
+    assert not ConsumerConfig.model_validate({"semantics": "exactly-once", "auto_commit": "false"}).group
     for contradiction in (
-        {"semantics": "at-most-once", "group": "g", "enable_auto_commit": False},
-        {"semantics": "at-least-once", "group": "g", "enable_auto_commit": True},
-        {"semantics": "exactly-once", "group": "g", "enable_auto_commit": True},
+        {"semantics": "at-most-once", "group": "g", "auto_commit": True},
+        {"semantics": "exactly-once", "group": "g", "auto_commit": True},
         {"semantics": "exactly-once", "isolation": "read_uncommitted"},
         {"semantics": "exactly-once", "isolation.level": "read_uncommitted"},
     ):
@@ -362,7 +354,7 @@ def test_unknown_semantics_are_rejected(kind: type[Settings], wrong: Any) -> Non
             "linger_ms=2000 must be less than delivery_timeout_ms=2000",
         ),
         (ConsumerConfig, {"group": "g", "assign": [("t", 0)]}, "group and assign cannot be used together"),
-        (ConsumerConfig, {"enable_auto_commit": True}, "needs a group"),
+        (ConsumerConfig, {"auto_commit": True}, "needs a group"),
         (ConsumerConfig, {"semantics": "at-most-once"}, "needs a group"),
         (BrokerConfig, {"heartbeat_ms": 600}, "at most half of election_timeout_ms=1000"),
         (BrokerConfig, {"heartbeat_ms": "600"}, "at most half of election_timeout_ms=1000"),
@@ -442,12 +434,6 @@ def test_secrets_of_the_environment_are_not_shown() -> None:
     assert pickle.loads(pickle.dumps(read)) == read
 
 
-def test_programs_get_the_same_environment_from_the_settings() -> None:
-    variables = {"RAFTLOG_USER": "ann", "RAFTLOG_STATE_DIR": "/state", "RAFTLOG_LOG_FORMAT": "json"}
-    for given in ({}, variables):
-        assert Environment.read(given).model_dump() == asdict(environment.Environment.read(given))
-
-
 def test_the_default_data_directory_is_in_the_users_folder_and_per_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -464,7 +450,7 @@ def test_a_retention_that_looks_like_seconds_or_days_causes_a_warning() -> None:
     assert "no effect" in TopicConfig(retention_ms="1d", cleanup_policy="compact").doubt
 
 
-def test_flush_ms_of_zero_is_stored_in_a_form_that_older_releases_accept() -> None:
+def test_flush_ms_of_zero_is_stored_as_one() -> None:
     assert TopicConfig.model_validate({"flush.ms": "0"}).model_dump(exclude_unset=True) == {
         "flush_interval_ms": 1
     }

@@ -23,6 +23,7 @@ from raftlog.actors.futures import RaySession, result_of
 from raftlog.actors.options import Actor, Ref, processor_options
 from raftlog.actors.ray_connection import attach_or_start_ray
 from raftlog.actors.uv_hook import check_workers_can_start
+from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, ConfigError, RequestTimeout
@@ -31,7 +32,7 @@ from raftlog.processing.calling.caller import Caller, NeedsMainThread
 from raftlog.processing.failures.evidence import Findings
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.gating import check_before_start, gated_outcome
-from raftlog.processing.workers.meter import Backlog, measure_backlog, renew_offsets, showing_progress
+from raftlog.processing.workers.meter import Backlog, measure_backlog, showing_progress
 from raftlog.processing.workers.outcome import Processing
 from raftlog.processing.workers.supervisor import LoadFailed, Report, Supervisor, WorkerLost
 from raftlog.processing.workers.sync_processing import ThreadProcessing
@@ -285,7 +286,7 @@ class ActorProcessing(Processing):
         # grows.
         self._checked = checked
         self._supervisor = Supervisor(
-            work, workers, launch=launch, measure=self._measure, recommit=self._recommit
+            work, workers, launch=launch, measure=self._measure, keep_offsets=self._keep_offsets
         )
 
         # The supervisor runs on an event loop of its own, in the thread that the last line starts.
@@ -318,10 +319,10 @@ class ActorProcessing(Processing):
         )
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(checking, client.io.loop))
 
-    async def _recommit(self, backlog: Backlog) -> None:
+    async def _keep_offsets(self) -> None:
         client = self._log._connected()
-        committing = renew_offsets(client.cluster, self._work.group, backlog)
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(committing, client.io.loop))
+        keeping = keep_offsets(client.cluster, self._work.group)
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(keeping, client.io.loop))
 
     def _call_soon(self, callback: Callable[[], object]) -> None:
         with suppress(RuntimeError):  # the supervisor has ended, and its event loop is closed

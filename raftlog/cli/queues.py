@@ -17,13 +17,11 @@ from raftlog.cli.questions import ask
 from raftlog.cli.restoring import with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade
+from raftlog.errors import ConfigError
 from raftlog.util.units import format_duration, format_rounded_duration
 from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
-    from raftlog import Output, Record
-    from raftlog.api.log import Log
     from raftlog.client.admin.queues import QueueDescription
     from raftlog.queues.dead_letter_admin import LetterOutcome
 
@@ -228,15 +226,8 @@ def revive(
     --all`.
     """
     with connected(ctx, cluster) as log:
-        try:
-            outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
-            summary = retry_summary(outcomes, topic)
-        except NeedsUpgrade, IncompatibleVersion:
-            outcomes = []
-            count = _revive_without_queues(log, topic, dead_letters)
-            summary = f"{count} dead letters were put back into {topic}"
-            say("this cluster cannot retry in one group, so every reader of the topic gets the records again")
-    console().print(summary, markup=False)
+        outcomes = log.retry_dead_letters(topic, "all", source=dead_letters)
+    console().print(retry_summary(outcomes, topic), markup=False)
     report_failed_dead_letters(outcomes)
 
 
@@ -250,30 +241,6 @@ def retry_summary(outcomes: Sequence[LetterOutcome], topic: str) -> str:
         else:
             lines.append(f"{count} dead letters will run again in group {visible(group)}")
     return "\n".join(lines)
-
-
-def _revive_without_queues(log: Log, topic: str, source: str | None) -> int:
-    """Requeue dead letters on a cluster below feature level 6, and return their number.
-
-    Such a cluster does not support task queues yet, but ``log.process`` still writes dead letters. This
-    function reads them with a consumer group, and copies them back to their topic. The group's committed
-    offsets remain valid after the cluster is upgraded.
-    """
-    from raftlog.client.work.dead_letters import dead_letter_topic_for, revived
-    from raftlog.record.task_records import dead_letter_admin_group
-
-    def unless_timer(letter: Record) -> Output | None:
-        is_timer = dict(letter.headers).get("dead.offset") == b"-1"
-        return None if is_timer else revived(letter)
-
-    with log.process(
-        source or dead_letter_topic_for(topic),
-        topic,
-        dead_letter_admin_group(topic),
-        unless_timer,
-        until="end",
-    ) as work:
-        return work.wait().records_out
 
 
 def report_failed_dead_letters(outcomes: Sequence[LetterOutcome]) -> None:

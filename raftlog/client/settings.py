@@ -106,7 +106,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.ConsumerConfig`:
 
     - semantics = None: The delivery semantics, which imply other settings. A setting that contradicts them is
-      rejected.
+      rejected. With "at-most-once", ``poll`` commits the offsets of its records before it returns them, so a
+      crash can skip records.
     - group = None: The consumer group, whose members share the topics' partitions.
     - assign = None: Read only these partitions. A consumer with neither ``group`` nor ``assign`` reads all
       partitions.
@@ -121,10 +122,6 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       exception, a signal handler or another thread or task has interrupted it. Offsets are committed every
       few seconds, and before a partition is revoked, until the consumer is first passed to ``send_offsets``.
       Without this setting, only ``commit()`` commits them. If nothing else determines the value, it is False.
-    - enable_auto_commit = ...: Deprecated, because it does not mean what Kafka's ``enable.auto.commit``
-      means. Makes ``poll`` commit the offsets of its records before it returns them, so a crash can skip
-      records. Use ``auto_commit`` for Kafka's behaviour, or ``semantics="at-most-once"`` for this one. If
-      nothing else determines the value, it is False.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
       Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
       removed after a second, so this setting matters only if a process hangs or the network fails.
@@ -161,7 +158,6 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     isolation: Literal["read_committed", "read_uncommitted"]
     auto_offset_reset: Literal["earliest", "latest", "none"]
     auto_commit: bool | EllipsisType
-    enable_auto_commit: bool | EllipsisType
     session_timeout_ms: Span
     rebalance_timeout_ms: Span
     assignor: Literal["uniform", "sticky", "range"]
@@ -282,10 +278,9 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     """Settings, as in :class:`raftlog.config.QueueConfig`:
 
     - group = ...: The worker group. Each task is delivered to one worker in each group. If you name no group,
-      and "workers" has had neither a worker nor a call of ``create()``, then ``result``, ``inspect`` and
-      ``size`` use the topic's only other group. That is deprecated: they issue a FutureWarning, and
-      ``inspect`` names the group in ``assumed_group``. ``cancel`` raises ConfigError instead, as all four do
-      if there are several other groups. If nothing else determines the value, it is 'workers'.
+      and "workers" has had neither a worker nor a call of ``create()``, then ``result``, ``inspect``,
+      ``size`` and ``cancel`` raise ConfigError once the topic has the queue of another group. If nothing else
+      determines the value, it is 'workers'.
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
       object with ``serialize`` and ``deserialize``. By default, tasks and results are written as by a
       producer, and read as bytes.
@@ -314,9 +309,9 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     - result_serde = None: Converts results to and from bytes, if they have another type than the tasks.
       Defaults to ``serde``.
     - private_ids = False: Whether the tasks that this process puts get ids that cannot be guessed. Each id
-      then ends in a random token, without which no lookup finds the task. All programs that use the queue
-      need release 1.7 or newer. Workers write the results of such tasks in transactions, so they arrive a
-      little later. Except for ``result``, a lookup needs the permission to read the queue's topic.
+      then ends in a random token, without which no lookup finds the task. Workers write the results of such
+      tasks in transactions, so they arrive a little later. Except for ``result``, a lookup needs the
+      permission to read the queue's topic.
     """
 
     group: str | EllipsisType

@@ -366,8 +366,7 @@ async def _with_volumes(cluster: ClusterClient, span: Span) -> Span:
                 break
             volumes += response.volumes
             start = volumes[-1].end_offset
-    # Brokers of older releases do not support this request. Falling back is safe, because brokers can serve
-    # every record.
+    # Falling back is safe, because brokers can serve every record.
     except RaftlogError as error:
         logger.debug(
             "reading %s[%d] from brokers instead of the archive: %s", span.topic, span.partition, error

@@ -171,10 +171,10 @@ async def _reload_partition(span: Span, isolation: str) -> ArchivedPartition:
         ArchiveUnavailable, ArchiveRefused, DamagedData.
     """
     # If the user asked to read a specific restore point (``span.cut``), fail, because the newest snapshot may
-    # contain different data. ``getattr`` is needed because spans from older raftlog releases have no ``cut``.
-    if (cut := getattr(span, "cut", None)) is not None:
+    # contain different data.
+    if span.cut is not None:
         raise OffsetOutOfRange(
-            f"the archive no longer has {span.topic}[{span.partition}] as of restore point {cut}",
+            f"the archive no longer has {span.topic}[{span.partition}] as of restore point {span.cut}",
             hint="that point has expired or is damaged; see "
             f"{shell_command('raftlog archive points', cluster=UNKNOWN_CLUSTER)}",
         )

@@ -12,7 +12,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from importlib.metadata import version
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -182,7 +181,7 @@ class DecodedBatch:
             return [other for other in own if own[other] is not self.arrays[other]] == [name]
         if [other for other in own if _addresses(own[other]) != _addresses(self.rows[other])] != [name]:
             return False
-        # Older versions of Ray copy the columns into a DataFrame, and their addresses then say nothing.
+        # If Ray has to copy a column to put it into a DataFrame, its addresses say nothing.
         converted = _in_format(self.rows.select([name]), self.batch_format)
         return _addresses(converted[name]) == _addresses(self.rows[name])
 
@@ -194,20 +193,16 @@ class ColumnBatches:
         ConfigError: An argument is invalid. Also the errors of ``read_topic`` for the schema.
     """
 
-    _has_warned_of_repeated_values = False
-    """The default is on the class, because objects that earlier releases have pickled lack the attribute."""
-
     def __init__(
         self, topics: Sequence[str], batch_format: str, schema: Any, record_columns: Sequence[str] | None
     ) -> None:
         if batch_format not in _FORMATS:
             raise ConfigError(f"batch_format must be 'numpy', 'pandas' or 'pyarrow', got {batch_format!r}")
-        if batch_format == "pandas":
-            _check_pandas()
 
         self._format = batch_format
         # ``_typed`` decodes the values into columns. It stays None if they are passed on as bytes.
         self._typed = None
+        self._has_warned_of_repeated_values = False
         self.has_matched = False
         """Whether any record has matched the schema in this worker."""
         if schema is None:
@@ -228,7 +223,7 @@ class ColumnBatches:
             marks_nans=batch_format == "numpy",
         )
 
-    # A worker creates the next four attributes itself, so that earlier releases can unpickle this object.
+    # Each worker creates the next four attributes for itself.
 
     @cached_property
     def inference(self) -> LiveInference | None:
@@ -550,15 +545,3 @@ def _values_of(records: Sequence[Record]) -> dict[Place, bytes]:
 
 def _in_format(rows: pa.Table, batch_format: str) -> Any:
     return BlockAccessor.for_block(rows).to_batch_format(batch_format)
-
-
-def _check_pandas() -> None:
-    """Raise ConfigError if Ray cannot create a DataFrame, so that the user's function is not blamed."""
-    try:
-        _in_format(pa.table({"text": ["a"]}), "pandas")
-    except AttributeError as error:
-        raise ConfigError(
-            f"batch_format='pandas' is unavailable, because Ray {version('ray')} does not work with pandas "
-            f"{version('pandas')}: {error}",
-            hint="install Ray 2.55.1 or newer, or 'pandas<3', or use another batch_format",
-        ) from error

@@ -159,8 +159,7 @@ def _rows(table: pa.Table, layout: Layout) -> ArrowRows:
     now_ms = time_ns() // 1_000_000
     timestamps: int | Integers = now_ms
     if layout.timestamp is not None:
-        # Drivers of older releases send layouts without ``null_is_no_time``.
-        null_ms = NO_TIMESTAMP if getattr(layout, "null_is_no_time", False) else now_ms
+        null_ms = NO_TIMESTAMP if layout.null_is_no_time else now_ms
         timestamps = timestamps_of(_column(table, layout.timestamp, "timestamp"), layout.timestamp, null_ms)
     headers = None
     if layout.headers is not None:
@@ -176,8 +175,7 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
     all null may be inferred to be one too, but not if that column comes from a read, which marks every real
     tombstone.
     """
-    # Drivers of older releases send layouts without ``origin``.
-    origin: Origin | None = getattr(layout, "origin", None)
+    origin = layout.origin
     # If the rows were read with a schema, this maps each column that describes the input record, such as
     # ``_offset``, to that attribute's name.
     record_columns = {} if origin is None or origin.naming is None else origin.naming.record
@@ -269,7 +267,7 @@ def _schema_has_tombstone_field(table: pa.Table, layout: Layout) -> bool:
 
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
-    keys = getattr(layout, "keys", None)  # Drivers of older releases send layouts without ``keys``.
+    keys = layout.keys
     if keys is None:
         return _bytes(table, name, "key")
     _column(table, name, "key")
@@ -303,9 +301,7 @@ def _by_partition(table: pa.Table, layout: Layout, rows: ArrowRows) -> Iterator[
             yield index, rows.take(np.flatnonzero(chosen == index))
         return
 
-    # Drivers of older releases send layouts without ``partitioner``.
-    name: PartitionerName = getattr(layout, "partitioner", "murmur2_random")
-    by_key = rows.by_partition(DefaultPartitioner(Random(), name), layout.partitions)
+    by_key = rows.by_partition(DefaultPartitioner(Random(), layout.partitioner), layout.partitions)
     if by_key is None:
         yield ANY_PARTITION, rows
     else:

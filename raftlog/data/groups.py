@@ -47,7 +47,7 @@ def committed_offsets(log: Log, group: str, places: Sequence[PartitionName]) -> 
 def committed_rows(log: Log, group: str, places: Sequence[PartitionName]) -> dict[PartitionName, GroupOffset]:
     """Return the same offsets as :func:`committed_offsets`, together with their metadata."""
     rows = _stable_rows(log, group, places)
-    if rows:  # release 1.1 may have left the group behind, and this run may have nothing to commit
+    if rows:  # the offsets may not be protected yet, and this run may have nothing to commit
         keep_group(log, group)
     return rows
 

@@ -95,9 +95,9 @@ def _streaming_inputs(operator: Any) -> Iterator[Any]:
             yield from _streaming_inputs(dependency)
 
 
-def datasources_of(plan: Any) -> list[Any]:
-    """Return the datasources that the Dataset or ExecutionPlan ``plan`` reads."""
-    found = (getattr(operator, "datasource", None) for operator in _with_inputs(plan._logical_plan.dag))
+def datasources_of(ds: ray.data.Dataset) -> list[Any]:
+    """Return the datasources that a Dataset reads."""
+    found = (getattr(operator, "datasource", None) for operator in _with_inputs(ds._logical_plan.dag))
     return [datasource for datasource in found if datasource is not None]
 
 
@@ -128,11 +128,8 @@ def intercept_runs(
         executor = import_module("ray.data._internal.execution.streaming_executor").StreamingExecutor
         statistics = import_module("ray.data._internal.stats")._StatsManager
         log_file = import_module("ray.data._internal.logging").SessionFileHandler
-        # In older versions of Ray, ``get_dataset_id`` is a method of ExecutionPlan instead of Dataset.
-        plan: Any = ray.data.Dataset
-        if not hasattr(plan, "_create_executor"):
-            plan = import_module("ray.data._internal.plan").ExecutionPlan
-        get_id = plan.get_dataset_id
+        dataset: Any = ray.data.Dataset
+        get_id = dataset.get_dataset_id
         initialize = executor.__init__
         shutdown = executor.shutdown
         reports = {name: getattr(statistics, name) for name in _REPORTS}
@@ -168,7 +165,7 @@ def intercept_runs(
             if taken is not None:
                 release_id(taken)
 
-    plan.get_dataset_id = get_marked_id
+    dataset.get_dataset_id = get_marked_id
     executor.__init__ = initialize_with_id
     executor.shutdown = shutdown_and_release
     for name, report in reports.items():
@@ -207,7 +204,9 @@ def share_remote_definitions() -> None:
     with using_private_api("keep Ray from accumulating code for every batch of a stream"):
         map_operator: Any = import_module("ray.data._internal.execution.operators.task_pool_map_operator")
         autoscaling: Any = import_module(_AUTOSCALING)
+        usage: Any = import_module("ray.data._internal.usage.collector")
         define_function = map_operator.cached_remote_fn
+        create_usage_actor = usage.get_or_create_usage_collection_actor
         create_coordinator = autoscaling.get_or_create_autoscaling_coordinator
 
     def define_shared_function(function: Any, **options: Any) -> Any:
@@ -227,23 +226,10 @@ def share_remote_definitions() -> None:
 
     map_operator.cached_remote_fn = define_shared_function
     autoscaling.get_or_create_autoscaling_coordinator = find_coordinator
-    _share_usage_actor_class()
-
-
-def _share_usage_actor_class() -> None:
-    """Patch Ray Data to look up its existing usage-statistics actor, instead of defining the actor's class
-    again.
-
-    Ray Data calls that actor twice in every execution of a Dataset, unless the user has disabled usage
-    statistics.
-    """
-    try:
-        collector: Any = import_module("ray.data._internal.usage.collector")
-        create_actor = collector.get_or_create_usage_collection_actor
-    except ImportError, AttributeError:
-        return  # Older releases of Ray have no actor for usage statistics.
-    collector.get_or_create_usage_collection_actor = partial(
-        _find_actor, "DataUsageCollectionActor", create_actor
+    # Ray Data calls this actor twice in every execution of a Dataset, unless the user has disabled usage
+    # statistics.
+    usage.get_or_create_usage_collection_actor = partial(
+        _find_actor, "DataUsageCollectionActor", create_usage_actor
     )
 
 

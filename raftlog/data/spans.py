@@ -103,8 +103,7 @@ class Span:
     @property
     def archived_end(self) -> int:
         """The offset below which records are read from the archive's volume files."""
-        volumes = getattr(self, "volumes", ())  # Drivers of older releases send spans without ``volumes``.
-        return min(volumes[-1].end_offset, self.end) if volumes else self.start
+        return min(self.volumes[-1].end_offset, self.end) if self.volumes else self.start
 
     def between(self, start: int, end: int) -> Span:
         """Return the part of this offset range from ``start`` to ``end``. The result lists only the archive

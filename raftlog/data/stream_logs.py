@@ -55,9 +55,7 @@ def prepare_batch(ds: ray.data.Dataset) -> None:
     """
     context: Any = ds.context
     context.enable_progress_bars = False
-    if hasattr(context, "custom_execution_callback_classes"):  # older versions of Ray lack this hook
-        known = context.custom_execution_callback_classes
-        context.custom_execution_callback_classes = [*known, ActorPoolWarning]
+    context.custom_execution_callback_classes = [*context.custom_execution_callback_classes, ActorPoolWarning]
     for handler in logging.getLogger("ray.data").handlers:
         if handler.name == "console":
             handler.addFilter(_is_shown)

@@ -29,8 +29,8 @@ one event loop and owns these parts:
 - ``settling`` receives the outcomes, ``outcome_records`` builds results and dead letters from them, and
   ``outcomes`` sends them to the brokers.
 - ``lookup`` answers questions about single tasks, with ``state_queries`` and ``results``. If the program
-  has named no group, ``default_group`` chooses one. ``task_ids`` checks that an id fits its record, and
-  ``successors`` links a failed task to its retry.
+  has named no group, ``default_group`` checks the default. ``task_ids`` checks that an id fits its record,
+  and ``successors`` links a failed task to its retry.
 
 The ``work`` methods are implemented in ``sync_work`` and ``aio_work``, which share ``running``,
 ``task_function``, ``task_judge`` and ``until_end``.

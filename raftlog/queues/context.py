@@ -153,7 +153,7 @@ class QueueContext:
         """Look up the topic, and make sure that the queue exists in all of its partitions.
 
         Raises:
-            UnknownTopic, InvalidTopic, NeedsUpgrade, ConnectionLost, RequestTimeout.
+            UnknownTopic, InvalidTopic, ConnectionLost, RequestTimeout.
         """
         if self.is_closed:
             raise Closed("the queue is closed")
@@ -222,14 +222,10 @@ class QueueContext:
             first_unopened = max(first_unopened, 1)
         self._note_opened(responses + await self.open_in(view.partitions[first_unopened:]))
 
-    async def open_in(
-        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
-    ) -> list[AlterQueueResponse]:
-        """Open the queue, or that of another ``group``, in these partitions. The ``fields`` are added to each
-        request.
-        """
-        group = group or self.config.group
-        fields["is_placeholder"] = not self.is_group_established and group == self.config.group
+    async def open_in(self, partitions: Iterable[PartitionView], **fields: Any) -> list[AlterQueueResponse]:
+        """Open the queue in these partitions. The ``fields`` are added to each request."""
+        group = self.config.group
+        fields["is_placeholder"] = not self.is_group_established
         requests = [
             self.cluster.call_leader(
                 view,
@@ -290,12 +286,7 @@ class QueueContext:
         own = self._own_settings(replaces=replaces)
         keeps_order = replaces and "order" not in self._program_config.model_fields_set
         # The broker keeps the order in the same step as it stores the rest, because another worker may be
-        # storing one right now. A broker of release 1.4 does not, so the request also repeats the order.
-        if keeps_order:
-            [response] = await self.open_in(view.partitions[:1])
-            if response.settings is not None:
-                own = replace(own, order=response.settings.order)
-
+        # storing one right now.
         responses = await self.open_in(
             view.partitions[:1], settings=own, replaces=replaces, keeps_order=keeps_order
         )
@@ -378,9 +369,7 @@ class InspectionContext(QueueContext):
     def __init__(self, cluster: ClusterClient, topic: str, group: str) -> None:
         super().__init__(cluster, topic, QueueConfig(group=group), asyncio.get_running_loop().call_soon)
 
-    async def open_in(
-        self, partitions: Iterable[PartitionView], group: str | None = None, **fields: Any
-    ) -> list[AlterQueueResponse]:
+    async def open_in(self, partitions: Iterable[PartitionView], **fields: Any) -> list[AlterQueueResponse]:
         """Do nothing, because creating the queue is left to the workers."""
         return []
 

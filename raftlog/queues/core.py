@@ -88,7 +88,7 @@ class QueueCore:
         If the brokers are unreachable, wait for them indefinitely, just as a running worker does.
 
         Raises:
-            UnknownTopic, InvalidTopic, NeedsUpgrade, Closed.
+            UnknownTopic, InvalidTopic, Closed.
         """
         self.context.is_group_established = True
         with no_deadline():

@@ -1,8 +1,8 @@
-"""Decides which queue of a topic a program means if it has named no group and takes no tasks.
+"""Checks that a program which has named no group, and takes no tasks, can mean the default group.
 
-Such a program has not said who processes its tasks. It means the default group if that is in use, and
-otherwise the group that the topic's workers have chosen. Programs written for release 1.0 rely on that,
-because its results did not belong to a group.
+Such a program has not said who processes its tasks. If only other groups have had workers, it would wait
+forever for a result from the default group. Using one of those groups instead would be a guess, because the
+default group's workers may merely be late.
 """
 
 from __future__ import annotations
@@ -10,46 +10,32 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftlog.errors import ConfigError
-from raftlog.net.rpc_queues import NO_LIFE, QueueRow
+from raftlog.net.rpc_queues import QueueRow
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 
 
 def is_in_use(queue: QueueRow) -> bool:
     """Return whether a queue has or has had workers, or was created for them."""
-    # Workers of release 1.0 store no settings. The start of a placeholder advances by cancellations alone.
+    # A queue from before feature level 8 has no stored settings. The start of a placeholder advances by
+    # cancellations alone.
     return bool(queue.settings or queue.workers or (queue.start and not queue.is_placeholder))
 
 
-def choose_group(topic: str, default: str, queues: Sequence[QueueRow]) -> str:
-    """Return the group to ask about tasks, given the topic's queues in the partitions of one broker.
+def check_default_group(topic: str, default: str, queues: Sequence[QueueRow]) -> None:
+    """Raise ConfigError if the default group is not in use, but the topic has the queue of another group.
 
-    Raises:
-        ConfigError: several groups are equally likely.
+    Args:
+        queues: the topic's queues in the partitions of one broker.
     """
-    for row in queues:
-        # Below feature level 8, a queue has no life, and results do not belong to a group.
-        predates_group_results = row.life == NO_LIFE
-        if predates_group_results or (row.group_id == default and is_in_use(row)):
-            return default
+    if any(row.group_id == default and is_in_use(row) for row in queues):
+        return
 
-    groups = _likely_groups(queues, default)
-    if len(groups) > 1:
+    # The queues that only track handled dead letters process no tasks.
+    groups = {row.group_id for row in queues if not row.group_id.endswith(DEAD_LETTER_GROUP_SUFFIX)}
+    if others := sorted(groups - {default}):
         raise ConfigError(
-            f"topic {topic!r} has queues of several groups ({', '.join(groups)}), and each has its own "
-            "outcome for a task",
-            hint=f"name one, as in log.queue({topic!r}, group={groups[0]!r})",
+            f"this program names no group, and the default group {default!r} has never had a worker on topic "
+            f"{topic!r}, which has queues of other groups ({', '.join(others)})",
+            hint=f"name the group, as in log.queue({topic!r}, group={others[0]!r}), or pass "
+            f"group={default!r} to wait for the default group",
         )
-    return groups[0] if groups else default
-
-
-def _likely_groups(queues: Sequence[QueueRow], default: str) -> list[str]:
-    """Return the sorted groups, other than ``default``, whose tasks the program may be asking about."""
-    # The queues that only track handled dead letters are no candidates.
-    others = [
-        row
-        for row in queues
-        if row.group_id != default and not row.group_id.endswith(DEAD_LETTER_GROUP_SUFFIX)
-    ]
-    # A program that asks about tasks probably wants their results, so prefer the groups that keep them.
-    with_results = [row for row in others if row.settings is not None and row.settings.results == "keep"]
-    return sorted({row.group_id for row in with_results or others})

@@ -14,7 +14,6 @@ from pydantic import ValidationError
 
 from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
 from raftlog.client.work.runner import Raised, call_guarded
-from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     ConfigError,
     DeserializationError,
@@ -106,10 +105,9 @@ class TaskEncoder:
         if type(delay) is float and not delay:
             return 0
         if isinstance(delay, datetime) and delay.utcoffset() is None:
-            warn_deprecated(
-                "a delay that is a datetime without a time zone",
-                since="1.2",
-                instead="delay.astimezone() for local time, as now, or delay.replace(tzinfo=UTC) for UTC",
+            raise ConfigError(
+                f"a delay that is a datetime must have a time zone, got {delay!r}",
+                hint="pass delay.astimezone() if it is local time, or delay.replace(tzinfo=UTC) if it is UTC",
             )
 
         now_ms = self._context.now_ms()

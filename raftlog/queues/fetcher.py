@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final, Protocol
@@ -18,7 +17,6 @@ from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
 from raftlog.errors import (
-    NeedsUpgrade,
     NotLeader,
     RaftlogError,
     UnknownTopic,
@@ -31,7 +29,6 @@ from raftlog.queues.receiver import CHUNK_MAX
 from raftlog.queues.start_reports import SAFE_START_WINDOW_S
 from raftlog.queues.task import STARTED
 from raftlog.record.runs import Runs
-from raftlog.util.commands import for_cluster
 
 log = logging.getLogger("raftlog.client")
 
@@ -416,21 +413,10 @@ class TaskFetcher:
         if response.settings is not None:
             self._context.adopt(response.settings)
 
-        # An older broker does not say how long it has waited, and expects no reports of started tasks.
-        is_older_broker = response.waited_ms < 0
-        if is_older_broker:
-            start_deadline = math.inf
-        else:
-            # After this deadline, the leader may have redelivered a task, so the worker must confirm that it
-            # still holds the task before it starts it.
-            start_deadline = asked_at + response.waited_ms / 1000 + SAFE_START_WINDOW_S
+        # After this deadline, the leader may have redelivered a task, so the worker must confirm that it
+        # still holds the task before it starts it.
+        start_deadline = asked_at + response.waited_ms / 1000 + SAFE_START_WINDOW_S
         self._process_response(link, response, payload, start_deadline)
-
-        config = self._context.config
-        if is_older_broker and (config.rate_limit or config.key_rate_limit or config.order == "priority"):
-            broker_id = link.connection.peer.broker_id
-            error = NeedsUpgrade(f"broker {broker_id} does not support priorities or rate limits")
-            self._worker.fail(for_cluster(error, self._cluster.name))
 
         self._worker.responded(response)
         # If no thread is waiting, delay the next request briefly, so that the threads can start their new

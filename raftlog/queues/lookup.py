@@ -19,12 +19,9 @@ from raftlog.client.cluster.retry import retry
 from raftlog.client.consumer.offsets import check_timeout
 from raftlog.client.producer.transaction_inputs import TaskOwner
 from raftlog.client.work.work import Output
-from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     Busy,
     ConfigError,
-    IncompatibleVersion,
-    NeedsUpgrade,
     PermissionDenied,
     RaftlogError,
     RequestTimeout,
@@ -41,7 +38,7 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.queues.context import QueueContext
 from raftlog.queues.custom_ids import find_by_custom_id, is_valid_custom_id
-from raftlog.queues.default_group import choose_group
+from raftlog.queues.default_group import check_default_group
 from raftlog.queues.outcomes import (
     TaskCompletion,
     TransactionalFinisher,
@@ -76,11 +73,9 @@ class TaskLookup:
     def __init__(self, context: QueueContext) -> None:
         self.context: Final = context
         self._cluster = context.cluster
-        self._state_queries: dict[str, TaskStateQueries] = {}
-        self._chosen_group = context.config.group
-        """The group whose tasks the program is asking about."""
-        self._group_choice_valid_until = math.inf if context.is_group_named else -math.inf
-        self._choosing_group = asyncio.Lock()
+        self._state_queries = TaskStateQueries(context.cluster, context.config.group)
+        self._group_check_valid_until = math.inf if context.is_group_named else -math.inf
+        self._checking_group = asyncio.Lock()
         self._cached_queue_rows: dict[int, tuple[QueueRow, float]] = {}
         """The latest description of the queue in each partition, and the time until which it is trusted."""
         self._priority_check_valid_until = -math.inf
@@ -115,45 +110,33 @@ class TaskLookup:
             response, _ = await self._cluster.call_leader(view.partitions[0], request, timeout=CALL_TIMEOUT_S)
         return response.queues
 
-    async def _group(self, *, refresh: bool = False) -> str:
-        """Return the group whose tasks the program is asking about.
+    async def _check_group(self, *, refresh: bool = False) -> None:
+        """Raise ConfigError if the program has named no group, and only other groups have had workers.
 
-        If the program has named no group, that is the default group if it is in use, and otherwise the group
-        that the topic's workers have chosen. The choice is cached for a while, unless ``refresh`` is set.
+        A successful check stays valid for a while, unless ``refresh`` is set.
         """
-        context = self.context
+        # Infinity means that the check can never fail: the program has named its group, or the default group
+        # has stored settings.
+        if self._group_check_valid_until == math.inf:
+            return
+
         default = self.context.config.group
-        # Infinity means that the choice is final: the program has named its group, or the default group has
-        # stored settings.
-        if self._group_choice_valid_until == math.inf:
-            return default
-
-        async with self._choosing_group:
-            if refresh or _now() >= self._group_choice_valid_until:
+        async with self._checking_group:
+            if refresh or _now() >= self._group_check_valid_until:
+                self._group_check_valid_until = -math.inf
                 queues = await self._describe_queues()
-                group = choose_group(context.topic, default, queues)
-                if group not in (default, self._chosen_group):
-                    warn_deprecated(
-                        f"looking up the tasks of group {group!r} without naming it (the default group "
-                        f"{default!r} has never had a worker)",
-                        since="1.2",
-                        instead=f"log.queue({context.topic!r}, group={group!r}), or group={default!r} to "
-                        "wait for the default group",
-                    )
-
+                check_default_group(self.context.topic, default, queues)
                 is_final = any(row.group_id == default and row.settings for row in queues)
-                self._chosen_group = group
-                self._group_choice_valid_until = math.inf if is_final else _now() + LIFE_CACHE_S
-        return self._chosen_group
+                self._group_check_valid_until = math.inf if is_final else _now() + LIFE_CACHE_S
 
-    async def _open_missing(self, partitions: Iterable[PartitionView], group: str) -> bool:
-        """Open a group's queue in partitions that lack it. Return False if the user may not do that."""
+    async def _open_missing(self, partitions: Iterable[PartitionView]) -> bool:
+        """Open the queue in partitions that lack it. Return False if the user may not do that."""
         # A placeholder disappears when another group's workers arrive, and must then not be recreated.
-        if group == await self._group(refresh=True):
-            try:
-                await self.context.open_in(partitions, group, is_required=True)
-            except PermissionDenied:
-                return False
+        await self._check_group(refresh=True)
+        try:
+            await self.context.open_in(partitions, is_required=True)
+        except PermissionDenied:
+            return False
         return True
 
     def _keeps_results(self, queue: QueueRow) -> bool:
@@ -198,8 +181,8 @@ class TaskLookup:
         Raises:
             Busy, ConnectionLost: a leader changed during the count.
         """
-        group = await self._group()
-        request = DescribeQueuesRequest([view.topic_id], [group])
+        await self._check_group()
+        request = DescribeQueuesRequest([view.topic_id], [self.context.config.group])
         leaders = await asyncio.gather(
             *(self._cluster.seek_leader(partition) for partition in view.partitions)
         )
@@ -215,7 +198,7 @@ class TaskLookup:
         # Open the queue there, and raise Busy, so that the count is repeated. If this user may not open it,
         # return the count of the other partitions.
         missing = [partition for partition in view.partitions if partition.index not in rows]
-        if missing and await self._open_missing(missing, group):  # otherwise the workers will open it there
+        if missing and await self._open_missing(missing):  # otherwise the workers will open it there
             raise Busy(
                 f"cannot count the tasks of queue {self.context.topic!r} yet, because some "
                 "partitions are new or have just changed leader: try again"
@@ -237,10 +220,9 @@ class TaskLookup:
         """
         view = await self._open()
         if is_valid_custom_id(task_id):
-            with suppress(IncompatibleVersion, NeedsUpgrade):  # older clusters have no caller-supplied ids
-                custom = await find_by_custom_id(self._cluster, view, task_id)
-                if custom is not None:
-                    return custom
+            custom = await find_by_custom_id(self._cluster, view, task_id)
+            if custom is not None:
+                return custom
 
         task = TaskId.parse(task_id)
         # The cached metadata may lack a partition that was added recently.
@@ -258,21 +240,18 @@ class TaskLookup:
         deadline = _now() + CALL_TIMEOUT_S
         while _now() < deadline:
             view = await self._open()
-            group = await self._group()
-            if group not in self._state_queries:
-                self._state_queries[group] = TaskStateQueries(self._cluster, group)
+            await self._check_group()
             asked_at = _now()
-            report = await self._state_queries[group].ask(view, task)
+            report = await self._state_queries.ask(view, task)
             if report is not None:
                 # Cache the description of the queue in this partition, with the time until which it is
                 # trusted.
                 self._cached_queue_rows[task.partition] = report.queue, asked_at + LIFE_CACHE_S
                 return report
             await asyncio.sleep(_MISSING_QUEUE_POLL_S)
-            # The queue may be missing because it belongs to a group that the program has not named. Try to
-            # create it.
-            if not self.context.is_group_established or group != self.context.config.group:
-                await self._open_missing([view.partitions[task.partition]], group)
+            # The queue may be missing because it was a placeholder, and another group's workers have arrived.
+            if not self.context.is_group_established:
+                await self._open_missing([view.partitions[task.partition]])
         raise unknown_task(task, self.context.topic)
 
     async def _state_of(self, task: TaskId) -> tuple[TaskRow, QueueScope]:
@@ -356,7 +335,8 @@ class TaskLookup:
         retry, its *successor*.
         """
         task = await self.find(task_id)
-        row, queue = report = await self._query_leader(task)
+        report = await self._query_leader(task)
+        row = report.task
         if row.state != FINISHED:
             progress, note = row.progress or (None, "")
             status = TaskStatus(
@@ -369,10 +349,6 @@ class TaskLookup:
             status = TaskStatus(FINISHED)
         else:
             status = TaskStatus(result.state.decode(errors="replace"), note=result.reason)
-
-        # The program has named no group, so tell the caller which one was chosen for it.
-        if queue.group_id != self.context.config.group:
-            status = replace(status, assumed_group=queue.group_id)
         return task_id, status
 
     async def prepare_link(self, task_id: str) -> Callable[[str], Output] | None:
@@ -404,12 +380,6 @@ class TaskLookup:
         task = await self.find(task_id)
         view = await self._open()
         row, queue = await self._query_leader(task)
-        if queue.group_id != context.config.group:  # the default group's workers may merely be late
-            raise ConfigError(
-                f"cannot cancel task {task_id!r}, because this program names no group, and only group "
-                f"{queue.group_id!r} has had workers on topic {context.topic!r}",
-                hint=f"name the group, as in log.queue({context.topic!r}, group={queue.group_id!r})",
-            )
         if row.state == FINISHED:
             # If the task's dead letter was retried, cancel the task that has taken its place.
             current = task_id

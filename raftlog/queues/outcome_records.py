@@ -24,7 +24,6 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.rpc_queues import (
-    NO_LIFE,
     transactional_id_of,
 )
 from raftlog.queues.context import QueueContext
@@ -95,7 +94,7 @@ class OutcomeWriter:
 
     def result_record(self, task: Task, state: bytes, value: bytes | None, reason: str = "") -> Output:
         """Build the record that stores a task's outcome. The result topic must have been created."""
-        scope = QueueScope.of(self.owner.group, self._worker.leases.queue_lives.get(task.partition, NO_LIFE))
+        scope = QueueScope.of(self.owner.group, self._worker.leases.queue_lives[task.partition])
         return self._context.results.output(TaskId.of(task), scope, state, value, reason)
 
     def finish_with_result(self, value: bytes, task: Task) -> None:
@@ -110,7 +109,7 @@ class OutcomeWriter:
     def _send_result(self, task: Task, value: bytes) -> None:
         # The leader would store the result without the task's token, so such a result needs a transaction.
         is_plain = len(value) <= SMALL_RESULT_BYTES and not token_of(task.headers)
-        if self._worker.leaders_store_results and is_plain and not task.is_lost:
+        if is_plain and not task.is_lost:
             self.acknowledgements.done_with_result(task, value)
         else:
             self.result_rejected(task, value)

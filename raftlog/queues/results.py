@@ -31,7 +31,7 @@ from raftlog.client.work.work import Output
 from raftlog.config import DAY_MS, ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
-from raftlog.net.rpc_queues import FINISHED, NO_LIFE, TaskRow
+from raftlog.net.rpc_queues import FINISHED, TaskRow
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import iter_batches
 from raftlog.record.codec import decode_batch
@@ -194,9 +194,7 @@ class ResultTopic:
         self, task: TaskId, scope: QueueScope, state: bytes, value: bytes | None, reason: str = ""
     ) -> Output:
         """Build the record that stores a task's result. :meth:`create` must have been called first."""
-        headers = [(STATE_HEADER, state), (TOPIC_HEADER, self._topic.topic_id)]
-        if scope.life != NO_LIFE:
-            headers.append((QUEUE_HEADER, scope.label))
+        headers = [(STATE_HEADER, state), (TOPIC_HEADER, self._topic.topic_id), (QUEUE_HEADER, scope.label)]
         if reason:
             headers.append((REASON_HEADER, reason.encode(errors="backslashreplace")))
         if task.token:
@@ -228,12 +226,8 @@ class ResultTopic:
                     # The record is of another group. That matters only if the topic is compacted, because the
                     # record may then have replaced this group's result.
                     return self._hidden_by_compaction()
-                # The record is of our group, but of another life. That can be judged only if the queue's own
-                # life is known, which it is not below feature level 8 (NO_LIFE).
-                if scope.life != NO_LIFE:
-                    return Result(
-                        UNKNOWN, None, "its worker received it before the queue was reset or deleted"
-                    )
+                # The record is of our group, but of another life.
+                return Result(UNKNOWN, None, "its worker received it before the queue was reset or deleted")
 
         # Nothing shows that the record belongs to another queue, so it is the task's result.
         reason = (headers.get(REASON_HEADER) or b"").decode(errors="replace")

@@ -1,8 +1,7 @@
 """Keeps a task that one group retries from running again in the topic's other groups.
 
 A retried task is a new record in the queue's topic. A header names its group, and brokers skip the record in
-all other queues. A consumer group reads every record, so a retry is rejected while one reads the topic. It is
-also rejected if there are other queues and the brokers may not know the header yet.
+all other queues. A consumer group reads every record, so a retry is rejected while one reads the topic.
 
 Groups that the user may not see cannot cause a rejection, but their queues still skip the record.
 """
@@ -23,10 +22,8 @@ from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from raftlog.queues.browsing import current_topic, describe_at_leader
 from raftlog.queues.default_group import is_in_use
-from raftlog.record.feature_levels import ONLY_FOR_LEVEL
 from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
 from raftlog.record.types import Headers
-from raftlog.util.commands import shell_command
 
 _NAMES_MAX: Final = 5
 """The number of groups that an error names."""
@@ -39,7 +36,6 @@ _BY_HAND: Final = (
 class _Readers(NamedTuple):
     queues: set[str]
     consumer_groups: set[str]
-    feature_level: int
 
 
 class RetryScope:
@@ -63,7 +59,7 @@ class RetryScope:
         """
         if self._readers is None:
             self._readers = await self._find_readers()
-        queues, consumer_groups, feature_level = self._readers
+        queues, consumer_groups = self._readers
         others = (queues | consumer_groups) - {group}
 
         if group is None and len(others) == 1:
@@ -78,10 +74,6 @@ class RetryScope:
         # A consumer group reads every record, whereas the queues of other groups skip one that has the header
         # below.
         self._reject_if_any(consumer_groups - {group}, _BY_HAND)
-        if feature_level < ONLY_FOR_LEVEL:
-            upgrade = shell_command("raftlog upgrade", cluster=self._cluster.name)
-            self._reject_if_any(others, f"run {upgrade}, after which the queues of other groups skip a retry")
-            return ()
         return ((ONLY_FOR_HEADER, only_for(self._topic, group)),)
 
     def _reject_if_any(self, groups: set[str], hint: str) -> None:
@@ -101,8 +93,7 @@ class RetryScope:
         )
         # Programs that only add tasks open the default group, even if no worker ever uses it.
         queues = {row.group_id for row in described.queues if row.group_id != WORKERS or is_in_use(row)}
-        level = (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level
-        return _Readers(queues, await _consumer_groups_of(cluster, topic), level)
+        return _Readers(queues, await _consumer_groups_of(cluster, topic))
 
 
 async def _consumer_groups_of(cluster: ClusterClient, topic: TopicView) -> set[str]:

@@ -30,7 +30,6 @@ from raftlog.errors import (
     TaskLost,
     UseAfterFork,
 )
-from raftlog.net.rpc_queues import NO_LIFE
 from raftlog.queues.context import QueueContext
 from raftlog.queues.encoding import TaskEncoder, check_delay
 from raftlog.queues.outcome_records import OutcomeWriter
@@ -412,9 +411,6 @@ class Settler:
         if other_failures:
             ending = "failed or exceeded time_limit" if config.time_limit else "failed"
             causes.append(f"the task {ending} in {other_failures}")
-        # The brokers do not know the causes.
-        if self.worker.leases.queue_lives.get(task.partition) == NO_LIFE:
-            causes = ["the task failed, exceeded time_limit or lost its worker in each"]
 
         reason = f"no retries are left after {task.failed} attempts (retries={config.retries}): "
         task.failed -= 1  # the current attempt never starts, so it is not counted

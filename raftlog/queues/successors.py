@@ -1,8 +1,7 @@
 """Links a failed task to the task that retries its dead letter, so that the original id leads to the new one.
 
 The link is a second result of the failed task, whose value is the id of the successor. It is written in the
-transaction that retries the dead letter. Clients before release 1.7 ignore the value, and find the new id in
-the reason of the failure.
+transaction that retries the dead letter.
 """
 
 from __future__ import annotations

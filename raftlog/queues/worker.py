@@ -22,7 +22,7 @@ from raftlog.errors import (
     CorruptBatch,
     RaftlogError,
 )
-from raftlog.net.rpc_queues import NO_LIFE, TakenTasks, TakeTasksResponse
+from raftlog.net.rpc_queues import TakenTasks, TakeTasksResponse
 from raftlog.queues.context import QueueContext
 from raftlog.queues.fetcher import TaskFetcher
 from raftlog.queues.leases import Leases
@@ -86,10 +86,6 @@ class Worker:
         self.id: Final = context.cluster.runtime.random.randbytes(12).hex()
         self.leases: Final = Leases(context, topic, self.id, self._report)
         self.call_soon = context.call_soon
-        self.leaders_store_results = False
-        """Whether the partition leaders can store a task's result as part of its acknowledgement. If they
-        cannot, results are written in transactions.
-        """
 
         self._context = context
         self._topic = topic
@@ -450,13 +446,10 @@ class Worker:
         failed_by_offset = dict(row.failed)
         held = self.leases.held.setdefault(row.partition, {})
         now_ms = self._context.now_ms()
-        # A queue's *life* changes when it is reset, and labels its results. It is NO_LIFE below feature level
-        # 8.
+        # A queue's *life* changes when it is reset, and labels its results.
         self.leases.queue_lives[row.partition] = row.life
         lost_workers = dict(row.lost_workers)
         retries = self._context.config.retries
-        # A broker that expects no reports counts a task as started when it delivers the task.
-        state = FETCHED if start_deadline < math.inf else STARTED
         received_offsets: list[int] = []
         term = -1
 
@@ -494,11 +487,11 @@ class Worker:
                     _term=term,
                     _owner=self._owner,
                     _start_deadline=start_deadline,
-                    _state=state,
+                    _state=FETCHED,
                 )
 
                 if failed_attempts:
-                    _note_lost_workers(task, row, lost_workers, failed_attempts)
+                    task._lost_workers = lost_workers.get(offset, 0)
 
                 # The task was redelivered before the leader confirmed the outcome of this worker's previous
                 # attempt.
@@ -555,7 +548,6 @@ class Worker:
         """Hand out the fetched tasks, after all tasks of a response have been received."""
         for worker in response.gone:
             self._owner.worker_lost(worker)
-        self.leaders_store_results = response.takes_results
         self._hand_out()
         self._give_back_surplus()
 
@@ -585,15 +577,3 @@ class Worker:
         self.fail(Closed("the queue is closed"))
         await self._fetcher.close()
         self.leases.lose_all()
-
-
-def _note_lost_workers(
-    task: Task, row: TakenTasks, lost_workers: dict[int, int], failed_attempts: int
-) -> None:
-    """Record in a task how many of its failed attempts have ended with the loss of a worker."""
-    # Below feature level 8, the leader does not count lost workers. If the task's previous
-    # worker was lost, assume that all its failed attempts ended that way.
-    if row.life != NO_LIFE:
-        task._lost_workers = lost_workers.get(task.offset, 0)
-    elif row.is_suspect:
-        task._lost_workers = failed_attempts

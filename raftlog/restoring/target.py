@@ -14,7 +14,7 @@ from raftlog.client.admin.points import open_archive
 from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
-from raftlog.errors import GroupNotEmpty, NeedsUpgrade
+from raftlog.errors import GroupNotEmpty
 from raftlog.net import rpc
 from raftlog.net.rpc_restores import (
     BeginRestoreRequest,
@@ -24,7 +24,6 @@ from raftlog.net.rpc_restores import (
     RestoresResponse,
 )
 from raftlog.processing.growth.marker import describe
-from raftlog.record.feature_levels import RESTORES_LEVEL
 from raftlog.record.restores import Restore
 from raftlog.util.commands import shell_command
 
@@ -59,15 +58,8 @@ class Target:
         """Fetch the cluster's metadata, and open its archive.
 
         Raises:
-            NeedsUpgrade, PermissionDenied, ConfigError: The cluster or this user cannot restore anything.
+            PermissionDenied, ConfigError: The cluster or this user cannot restore anything.
         """
-        level = (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level
-        if level < RESTORES_LEVEL:
-            raise NeedsUpgrade(
-                f"restoring needs feature level {RESTORES_LEVEL}; the cluster runs at {level}",
-                level=level,
-                needed=RESTORES_LEVEL,
-            )
         target = cls(cluster)
         await target._call_metadata(DescribeRestoresRequest())
         target.bucket = await open_archive(cluster)

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 from typing import Any, Final, TypeVar
 
@@ -22,7 +22,6 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 
 from raftlog import Log, Queue, TaskStatus
 from raftlog.api.extension import FLUSH_GRACE_S, RUNNING
-from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
@@ -198,7 +197,7 @@ class TaskQueue(TaskProcessorAdapter):
             options: ``countdown`` delays the task by a number of seconds, and ``eta`` until a datetime.
                 ``key`` is a string, for ``order="key"``. ``priority`` is an integer from -100 to 100, for
                 ``order="priority"``. ``task_id`` is your own id for the task; a second task with the same id
-                is not added. An ``eta`` without a time zone is deprecated, and means UTC.
+                is not added. An ``eta`` must have a time zone.
 
         Raises:
             TypeError: an option is unknown, or an argument has the wrong type.
@@ -352,10 +351,8 @@ def _delay(countdown: float | None, eta: datetime | None) -> float:
     if not isinstance(eta, datetime):
         raise TypeError(f"eta must be a datetime, got {type(eta).__name__}")
     if eta.utcoffset() is None:
-        warn_deprecated(
-            "an eta without a time zone",
-            since="1.2",
-            instead="eta.replace(tzinfo=UTC) for UTC, as now, or eta.astimezone() for local time",
+        raise ConfigError(
+            f"eta must have a time zone, got {eta!r}",
+            hint="pass eta.replace(tzinfo=UTC) if it is UTC, or eta.astimezone() if it is local time",
         )
-        eta = eta.replace(tzinfo=UTC)  # as in Celery
     return max(eta.timestamp() - time.time(), 0.0)

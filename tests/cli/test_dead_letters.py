@@ -5,13 +5,8 @@ from __future__ import annotations
 import json
 
 import pytest
-from typer.testing import CliRunner
 
 from raftlog import Log
-from raftlog.cli.main import app
-from raftlog.cli.session import Session
-from raftlog.state.metadata import MetadataState
-from raftlog.testing.local_cluster import LocalCluster
 from tests.cli.cli_kit import ok
 
 
@@ -43,17 +38,3 @@ def test_binary_dead_letters_are_listed_shown_retried_and_removed(run, cluster):
     assert letters("remove", "--all", input="n\n").exit_code == 1
     assert [each["id"] for each in json.loads(ok(letters("list", "--json")))] == ["0:2"]
     assert letters("show", "0:0").exit_code == 1
-
-
-@pytest.mark.slow
-def test_dead_letters_can_be_retried_in_a_cluster_without_queues(monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 5)
-    with LocalCluster(brokers=1) as cluster, Log(cluster.bootstrap) as log:
-        log.create_topic("orders")
-        log.create_topic("orders.dead")
-        with log.producer() as producer:
-            producer.send("orders.dead", b"a")
-        session = Session(lambda _: Log(cluster.bootstrap), start=None, shutdown=None, plan=None)
-        for count in (1, 0):
-            assert f"{count} dead" in ok(CliRunner().invoke(app, ["queues", "revive", "orders"], obj=session))
-        assert log.describe_group("orders.revive")

@@ -88,8 +88,6 @@ class FakeCluster:
         self.create_faults: deque[RaftlogError] = deque()
         """Errors to raise after the next topics have been created, one per topic."""
         self.fetch_errors: deque[RaftlogError] = deque()
-        self.has_sessions = True
-        """Set this to False to imitate brokers of the first release, which do not support fetch sessions."""
         self.born_leaderless = False
         self._next_topic = 0
 
@@ -240,7 +238,7 @@ class FakeBroker:
                 self._metadata(request, reply)
             case rpc.ProduceRequest():
                 self._produce(request, payload, reply)
-            case rpc.FetchRequest() if request.session and self.cluster.has_sessions:
+            case rpc.FetchRequest() if request.session:
                 key = connection, request.session
                 if key not in self.sessions:
                     self.sessions[key] = _Session(self)
@@ -269,7 +267,8 @@ class FakeBroker:
             for broker in cluster.brokers.values()
         ]
         topics = {} if self.blind else cluster.topics
-        wanted = list(topics) if request.topics is None else request.topics
+        listed = [name for name in topics if request.among is None or name in request.among]
+        wanted = listed if request.topics is None else request.topics
         reply.ok(
             rpc.MetadataResponse(
                 self.cluster.cluster_id,
@@ -328,13 +327,11 @@ class FakeBroker:
             return rpc.OffsetAnswer(None, partition.state.next_offset, -1)
         if query.timestamp_ms == rpc.OFFSET_EARLIEST:
             return rpc.OffsetAnswer(None, partition.state.log_start, -1)
-        # Like brokers of the first release, resolve times only to batches: respond with the start of the
-        # batch that may hold the record.
         for frame in partition.frames:
             if frame[12] == FrameKind.BATCH:
-                records = decode_batch(frame[FRAME_HEADER_BYTES:], "", 0)
-                if max(record.timestamp_ms for record in records) >= query.timestamp_ms:
-                    return rpc.OffsetAnswer(None, records[0].offset, query.timestamp_ms)
+                for record in decode_batch(frame[FRAME_HEADER_BYTES:], "", 0):
+                    if record.timestamp_ms >= query.timestamp_ms:
+                        return rpc.OffsetAnswer(None, record.offset, record.timestamp_ms)
         return rpc.OffsetAnswer(None, partition.state.next_offset, -1)
 
     def _status(self, request: rpc.BrokerStatusRequest) -> rpc.BrokerStatusResponse:

@@ -30,15 +30,11 @@ class GroupWorld:
         partitions: The topic's number of partitions.
         seed: The simulation's random seed.
         brokers: The number of brokers.
-        level: The feature level at which the cluster starts, or 0 for the newest.
     """
 
-    def __init__(
-        self, partitions: int = 4, *, seed: int = 1, brokers: int = 3, level: int = 0, **options: Any
-    ) -> None:
+    def __init__(self, partitions: int = 4, *, seed: int = 1, brokers: int = 3, **options: Any) -> None:
         self.cluster = SimCluster(seed, brokers, **options)
         self.loop = self.cluster.loop
-        self.cluster.level = level
         self.cluster.start()
         self.readers: list[Reader] = []
         self.admin = self.log("admin")

@@ -193,7 +193,9 @@ def test_a_processor_with_the_displayed_defaults_equals_one_without(given: dict[
 def test_the_displayed_defaults_of_clients_contradict_and_replace_nothing() -> None:
     lossy = {"semantics": "at-most-once"}
     assert ProducerConfig(**displayed("producer", ProducerConfig) | lossy).acks == 0
-    assert ConsumerConfig(**displayed("consumer", ConsumerConfig) | lossy | {"group": "g"}).enable_auto_commit
+    assert ConsumerConfig(
+        **displayed("consumer", ConsumerConfig) | lossy | {"group": "g"}
+    ).commits_before_processing
     assert QueueConfig(**displayed("queue", QueueConfig)).model_fields_set.isdisjoint(
         ["group", *STORED_NAMES]
     )

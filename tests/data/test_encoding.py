@@ -75,13 +75,6 @@ def test_null_timestamp_becomes_the_current_time_or_no_timestamp() -> None:
     assert (now > 1_700_000_000_000, before_1970) == (True, -86_400_000)
 
 
-def test_layout_from_a_driver_of_an_earlier_release_is_accepted() -> None:
-    old = layout(timestamp="t")
-    object.__delattr__(old, "null_is_no_time")
-    ((_, _, batch),) = encode(pa.table({"v": [b"a"], "t": pa.array([5], pa.timestamp("ms", "UTC"))}), old)
-    assert [each.timestamp_ms for each in decode_batch(batch, "t", 0)] == [5]
-
-
 def test_headers_and_timestamps_follow_their_rows() -> None:
     kind = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
     table = pa.table(

@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from raftlog import EventTime, Output, Record, joins, regroup, serde, windows
-from raftlog.errors import ConfigError, DeserializationError, NeedsUpgrade, ProcessingFailed, StateMismatch
+from raftlog.errors import ConfigError, DeserializationError, ProcessingFailed, StateMismatch
 from raftlog.processing.planning.stages import plan_stages
-from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.stateful_stage.state_kit import StateWorld
 
@@ -295,13 +294,6 @@ def test_a_broken_function_consumes_nothing(world: StateWorld, make: Any) -> Non
         world.process(make(lambda left, right: 1 // 0), "drain", NAMES, event_time=EventTime(0))
     stats = world.process(make(pair), "drain", NAMES, event_time=EventTime(0))
     assert (world.values(), stats.dead_letters) == (["1+1"] * 30, 0)
-
-
-@each_kind
-def test_a_join_waits_for_the_upgrade(monkeypatch: pytest.MonkeyPatch, make: Any) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", 8)
-    with StateWorld() as world, pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-        world.process(make(pair), names=(["in", "out"], None, "g"), event_time=EventTime(0))
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ import pytest
 
 from raftlog import EventTime, State, aio, joins, serde, windows
 from raftlog.errors import ConfigError, StateMismatch, UnknownTopic
-from raftlog.state.metadata import MetadataState
 from raftlog.testing import LocalCluster
 from tests.processing.stateful_stage.state_kit import StateWorld, count
 
@@ -104,16 +103,6 @@ def test_state_in_the_format_of_release_1_1_can_be_read(
 ) -> None:
     store(world, (b"ka", entry), (b"kb", entry), (b"p", OLD_PROGRESS), (b"kb", None), (b"p", OLD_PROGRESS))
     assert look_up(world, **options) == {b"a": expected}
-
-
-@pytest.mark.slow
-def test_windows_stored_before_the_upgrade_can_be_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", 8)
-    with StateWorld() as world:
-        world.add("aab", at=1500)
-        world.process(windows.tumbling("1s", lambda n, _: n + 1, 0), event_time=EventTime(0))
-        assert b"ka" in {each.key for each in world.records("g.state")}
-        assert look_up(world, windows=True)[b"a"] == [{"start": 1000, "end": 2000, "value": 2}]
 
 
 @pytest.mark.slow

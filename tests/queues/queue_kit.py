@@ -1,8 +1,7 @@
-"""Helpers that write and retry a queue's dead letters, and that restart and upgrade its cluster."""
+"""Helpers that write and retry a queue's dead letters, and that restart its cluster."""
 
 from __future__ import annotations
 
-from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from tests.queues.queue_world import TOPIC
 
 DEAD = f"{TOPIC}.dead"
@@ -33,11 +32,3 @@ def restart(world):
         world.cluster.stop_broker(broker_id)
         world.restart_all()
         world.run(world.broker(broker_id).ready(), f"broker-{broker_id}")
-
-
-def upgrade(world, monkeypatch):
-    monkeypatch.undo()
-    restart(world)
-    world.until(lambda: {each.level for each in world.image.brokers.values()} == {FEATURE_LEVEL_MAX})
-    world.use(lambda log: log.upgrade())
-    world.until(lambda: all(each.feature_level >= 8 for each in world.cluster.brokers.values()))

@@ -68,12 +68,15 @@ def test_a_delay_may_be_a_time_and_the_past_means_now(world):
     on_queue(world, use)
 
 
-def test_a_time_without_a_zone_is_still_local_time_but_is_deprecated(world):
+def test_a_time_without_a_zone_is_rejected(world):
     async def use(queue):
         local = datetime.fromtimestamp(queue._core.context.now_ms() / 1000 + 3600, UTC).astimezone()
-        with pytest.warns(FutureWarning, match="without a time zone") as caught:
-            task_id = await queue.put(b"later", delay=local.replace(tzinfo=None))
-        assert caught[0].filename == __file__
+        naive = local.replace(tzinfo=None)
+        with pytest.raises(ConfigError, match=r"must have a time zone.*delay\.astimezone\(\)"):
+            await queue.put(b"later", delay=naive)
+        assert await queue.size() == 0
+
+        task_id = await queue.put(b"later", delay=naive.astimezone())
         assert await take_all(queue) == []
         assert 3590 < (await queue.inspect(task_id)).due_in <= 3600
 

@@ -1,4 +1,4 @@
-"""Tests that a caller that names no group finds the right queue, and does not create an unused one."""
+"""Tests that a caller that names no group gets no other group's outcomes, and creates no unused queue."""
 
 from __future__ import annotations
 
@@ -79,25 +79,28 @@ def test_a_caller_uses_the_default_group_once_it_exists(world):
 
 @pytest.mark.quick_cases("worker")
 @pytest.mark.parametrize("first", ["caller", "worker"])
-def test_a_caller_gets_the_results_of_the_only_group_but_cannot_cancel_its_tasks(world, first):
+def test_a_caller_must_name_the_only_group_that_has_had_workers(world, first):
+    advice = r"log.queue\(.*, group='render'\)"
+
     async def use(log):
         caller, worker = log.queue(TOPIC), log.queue(TOPIC, group="render")
         if first == "worker":
             await worker.take(timeout=0)
-        waiting = asyncio.create_task(caller.result(await caller.put(b"x"), timeout=30))
+        made = await caller.put(b"x")
+        waiting = asyncio.create_task(caller.result(made, timeout=30))
         await asyncio.sleep(1)
         await finish_all(worker, b"made")
-        assert (await waiting, await caller.size()) == (b"made", 0)
+        with pytest.raises(ConfigError, match=advice):
+            await waiting
+
         task_id = await caller.put(b"y")
-        assert (await caller.inspect(task_id)).assumed_group == "render"
-        assert (await worker.inspect(task_id)).assumed_group == ""
-        with pytest.raises(ConfigError, match="only group 'render' has had workers"):
-            await caller.cancel(task_id)
+        for call in (caller.size(), caller.inspect(task_id), caller.cancel(task_id)):
+            with pytest.raises(ConfigError, match=advice):
+                await call
+        assert await log.queue(TOPIC, group="render").result(made) == b"made"
         return await finish_all(worker), await partitions_by_group(log)
 
-    with pytest.warns(FutureWarning, match=r"use log.queue\(.*, group='render'\)") as caught:
-        assert world.use(use) == ([b"y"], {"render": 2})
-    assert len(caught) == 1
+    assert world.use(use) == ([b"y"], {"render": 2})
 
 
 def test_a_caller_must_name_one_of_several_groups_to_get_an_outcome(world):
@@ -105,7 +108,7 @@ def test_a_caller_must_name_one_of_several_groups_to_get_an_outcome(world):
         for group in ("scan", "thumbs"):
             await log.queue(TOPIC, group=group).create()
         caller = log.queue(TOPIC)
-        with pytest.raises(ConfigError, match=r"several groups \(scan, thumbs\)"):
+        with pytest.raises(ConfigError, match=r"other groups \(scan, thumbs\)"):
             await caller.result(await caller.put(b"x"))
 
     world.use(use)
@@ -126,18 +129,22 @@ def test_a_cancellation_outlasts_the_arrival_of_another_group(world):
 
 
 @pytest.mark.quick_cases("nothing")
-@pytest.mark.parametrize("before", ["nothing", "a cancellation", "a caller of release 1.0"])
-def test_an_unused_default_queue_does_not_hide_the_results_of_another_group(world, before):
+@pytest.mark.parametrize("before", ["nothing", "a cancellation", "a caller that names it"])
+def test_an_unused_default_queue_does_not_make_a_caller_wait_forever(world, before):
     async def use(log):
-        caller = log.queue(TOPIC, group="workers") if "1.0" in before else log.queue(TOPIC)
+        caller = log.queue(TOPIC, group="workers") if "names" in before else log.queue(TOPIC)
         first, second = await caller.put_many([b"x", b"y"], keys=[b"ann"] * 2)
         if before == "a cancellation":
             assert await caller.cancel(first)
         await finish_all(log.queue(TOPIC, group="render"), b"made")
-        return await log.queue(TOPIC).result(second, timeout=30)
+        with pytest.raises(ConfigError, match="group='workers' to wait for the default group"):
+            await log.queue(TOPIC).result(second, timeout=30)
 
-    with pytest.warns(FutureWarning, match="group 'render' without naming it"):
-        assert world.use(use) == b"made"
+        waiting = asyncio.create_task(log.queue(TOPIC, group="workers").result(second, timeout=30))
+        await finish_all(log.queue(TOPIC), b"late")
+        return await waiting
+
+    assert world.use(use) == b"late"
 
 
 @pytest.mark.slow

@@ -17,7 +17,6 @@ from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConfigError, PermissionDenied, TaskFailed, UnknownTask
 from raftlog.queues.outcomes import SMALL_RESULT_BYTES, TransactionalFinisher
-from raftlog.state.metadata import MetadataState
 from raftlog.state.partition import PartitionState
 from tests.queues.queue_world import TOPIC, QueueWorld
 
@@ -88,15 +87,6 @@ def test_only_a_large_result_needs_a_transaction(world, transactions):
     assert len(transactions) == 1
     world.until(lambda: not outbox(world).results)
     assert outbox(world).size == 0
-
-
-@pytest.mark.slow
-def test_before_the_upgrade_results_are_written_in_transactions(monkeypatch, transactions):
-    monkeypatch.setattr(MetadataState, "level_max", 6)
-    with QueueWorld(3) as world:
-        start_doubling(world)
-        assert results_of(world, world.put(b"a")) == [b"aa"]
-        assert (len(transactions), bool(outbox(world))) == (1, False)
 
 
 @pytest.mark.slow

@@ -11,14 +11,11 @@ import pytest
 from raftlog.errors import (
     ConfigError,
     InvalidRecord,
-    NeedsUpgrade,
     RecordTooLarge,
     UnknownTopic,
 )
-from raftlog.net.rpc_schedules import DescribeSchedulesRequest, SetScheduleRequest
-from raftlog.net.server import _REQUEST_DECODERS
+from raftlog.net.rpc_schedules import DescribeSchedulesRequest
 from raftlog.security.acls import Operation, Resource
-from raftlog.state.metadata import MetadataState
 from raftlog.state.schedules import AnnounceOccurrence
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
@@ -282,16 +279,3 @@ def test_schedule_values_are_visible_only_with_read_permission():
             set_acls(world.cluster, acl(operation, Resource.TOPIC, TOPIC))
             (row,) = world.call(connection, request)[0].schedules
             assert (row.schedule.value, row.schedule.headers) == shown
-
-
-@pytest.mark.quick_cases("False")
-@pytest.mark.parametrize("knows_requests", [True, False])
-def test_schedules_need_their_feature_level(monkeypatch, knows_requests):
-    monkeypatch.setattr(MetadataState, "level_max", 6)
-    if not knows_requests:
-        for request in (SetScheduleRequest, DescribeSchedulesRequest):
-            monkeypatch.delitem(_REQUEST_DECODERS, request.api)
-    with QueueWorld(1) as world:
-        with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-            repeat(world, every=1)
-        assert described(world) == []

@@ -8,8 +8,7 @@ import pytest
 
 from raftlog.errors import ConfigError
 from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
-from raftlog.state.metadata import MetadataState
-from tests.queues.queue_kit import dead, restart, retry, upgrade, write_letters
+from tests.queues.queue_kit import dead, restart, retry, write_letters
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
 
@@ -132,23 +131,6 @@ def test_a_retry_is_rejected_while_a_consumer_group_reads_the_topic(world):
     world.cluster.invariants.expiry.deleted_groups.add("audit")
     world.use(lambda log: log.delete_group("audit"))
     assert retry(world)[0].refusal is None
-
-
-@pytest.mark.slow
-def test_a_retry_waits_for_the_upgrade_only_if_the_topic_has_other_queues(monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 10)
-    with QueueWorld(3) as world:
-        world.put(b"order")
-        assert run_all(world, "mail", "fail", "down") == [b"order"]
-        assert retry(world)[0].refusal is None
-        assert world.read(TOPIC)[-1].headers == ()
-        assert run_all(world, "mail", "fail", "down") == [b"order"]
-
-        run_all(world, "charge")
-        assert "('charge'): run `raftlog upgrade" in retry(world)[0].refusal
-        upgrade(world, monkeypatch)
-        assert retry(world)[0].refusal is None
-        assert (run_all(world, "charge"), run_all(world, "mail")) == ([], [b"order"])
 
 
 def test_a_dead_letter_of_a_deleted_or_unknown_group_is_not_given_to_other_groups(world):

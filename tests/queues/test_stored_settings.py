@@ -26,10 +26,9 @@ from raftlog.queues.context import QueueContext
 from raftlog.queues.outcomes import SMALL_RESULT_BYTES
 from raftlog.record.queue_settings import StoredSettings
 from raftlog.record.task_records import DONE, STATE_HEADER, TOPIC_HEADER
-from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import QueueState, SettleTasks
-from tests.queues.queue_kit import restart, upgrade
+from tests.queues.queue_kit import restart
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
 RESULTS = f"{TOPIC}.results"
@@ -82,11 +81,7 @@ def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, capl
 
 
 @pytest.mark.parametrize("stored_by", ["worker", "create"])
-@pytest.mark.parametrize("broker", ["current", "release 1.4"])
-def test_the_stored_order_changes_only_when_a_worker_names_it(monkeypatch, stored_by, broker):
-    if broker == "release 1.4":
-        monkeypatch.setattr(TaskQueue, "with_stored_order", lambda _, settings: settings)
-
+def test_the_stored_order_changes_only_when_a_worker_names_it(stored_by):
     async def use(log):
         async with log.queue(TOPIC, order="key") as first:
             await (first.take(timeout=0) if stored_by == "worker" else first.create())
@@ -254,51 +249,6 @@ def test_brokers_store_no_settings_that_workers_could_not_adopt(world, change, e
         world.call(world.dial(world.leader()), request)
 
 
-@pytest.mark.slow
-def test_a_running_worker_stores_its_settings_when_the_level_is_raised(monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 7)
-    with QueueWorld(3) as world:
-
-        async def work():
-            async with world.log("worker") as log:
-                async for task in log.queue(TOPIC, retries=7):
-                    task.done(b"result")
-
-        world.start("worker", work())
-        (before,) = world.put(b"x")
-        world.until(lambda: world.finished() == 1)
-        assert stored(world) == [None]
-        assert world.replica(world.leader()).machine.queues.details() is None, (
-            "release 1.0 must still be able to read the snapshot"
-        )
-        upgrade(world, monkeypatch)
-        (after,) = world.put(b"y")
-        for task_id in (before, after):
-            assert world.use(lambda log, task_id=task_id: log.queue(TOPIC).result(task_id)) == b"result"
-        assert stored(world)[0].retries == 7
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("call", ["create", "take"])
-def test_a_plain_handle_does_not_replace_the_settings_of_a_worker_from_before_the_upgrade(monkeypatch, call):
-    async def use(log):
-        worker = log.queue(TOPIC, order="key", retries=9)
-        await worker.take(timeout=2)
-        await log.upgrade()
-        await asyncio.sleep(1)
-        async with log.queue(TOPIC) as plain:
-            await (plain.create() if call == "create" else plain.take(timeout=0))
-        await worker.put_many([b"a", b"b"], keys=[b"ann"] * 2)
-        return len(await take_all(worker)), (await log.describe_queue(TOPIC)).settings["retries"]
-
-    monkeypatch.setattr(MetadataState, "level_max", 7)
-    with QueueWorld(3) as world:
-        monkeypatch.undo()
-        restart(world)
-        world.until(lambda: {each.level for each in world.image.brokers.values()} == {FEATURE_LEVEL_MAX})
-        assert world.use(use) == (1, 9)
-
-
 # -- outcomes ------------------------------------------------------------------------------------------------
 
 
@@ -322,9 +272,7 @@ def test_each_group_gets_its_own_outcome(world, size):
             await thumbs.result(second, timeout=3)
 
     world.use(use)
-    assert [each.key for each in world.read(RESULTS)[:2]] == [b"0-0"] * 2, (
-        "results must keep the key that release 1.0 looks for"
-    )
+    assert [each.key for each in world.read(RESULTS)[:2]] == [b"0-0"] * 2
     assert "compact" not in world.image.topics[RESULTS].config.get("cleanup_policy", "")
 
 
@@ -426,7 +374,7 @@ def test_a_task_whose_record_was_removed_before_it_ran_is_not_done():
     for each in (queue, before_level_8):
         each.drop_below(5)
     assert (queue.is_recorded(4), queue.is_recorded(5)) == (False, True)
-    assert not before_level_8.unrecorded, "release 1.0 must still be able to read the snapshot"
+    assert not before_level_8.unrecorded, "a log from before level 8 must be replayed to the same state"
 
 
 @pytest.mark.slow

@@ -83,7 +83,7 @@ def native_producer(program: Program) -> None:
 
 
 def native_group(program: Program) -> None:
-    with program.log.consumer(SOURCE, group=program.name, enable_auto_commit=False) as consumer:
+    with program.log.consumer(SOURCE, group=program.name, auto_commit=False) as consumer:
         while not program.stopping.is_set():
             if values := [each.value for each in consumer.poll(timeout=0.2)]:
                 program.note(values, is_sure=False)

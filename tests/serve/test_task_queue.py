@@ -286,8 +286,10 @@ def test_delay_options_are_accepted_and_invalid_options_are_rejected(configure: 
     later = datetime.now(UTC) + timedelta(hours=1)
     for options in ({"countdown": 3600}, {"eta": later}):
         assert queue.enqueue_task_sync("render", **options).status == "PENDING"
-    with pytest.warns(FutureWarning, match="an eta without a time zone"):
-        assert queue.enqueue_task_sync("render", eta=later.replace(tzinfo=None)).status == "PENDING"
+    naive = later.replace(tzinfo=None)
+    with pytest.raises(ConfigError, match=r"eta must have a time zone.*eta\.replace\(tzinfo=UTC\)"):
+        queue.enqueue_task_sync("render", eta=naive)
+    assert queue.enqueue_task_sync("render", eta=naive.replace(tzinfo=UTC)).status == "PENDING"
     with pytest.raises(TypeError, match="does not support the task option 'expires', 'link'"):
         queue.enqueue_task_sync("render", link=3, expires=5)
     with pytest.raises(ConfigError, match='needs "order": "priority"'):

@@ -17,7 +17,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.cli.queues import app as queues
 from raftlog.client.admin.health.queues import blocked_queues
 from raftlog.client.admin.queues import QueueDescription
-from raftlog.config import BrokerConfig, Environment
+from raftlog.config import BrokerConfig
 from raftlog.errors import RaftlogError
 from raftlog.schemas import Registry
 from raftlog.schemas.schema_arguments import schema_of
@@ -105,7 +105,6 @@ def test_no_character_in_a_password_defeats_redaction(has_scheme, around) -> Non
         lambda login: parse_servers(f"{login}@registry.invalid"),
         lambda login: raftlog.environment.Environment(cluster=f"kafka://{login}@registry.invalid"),
         lambda login: TaskQueueConfig(login=login),
-        lambda login: Environment(password=login.encode().split()),
         lambda login: SecurityConfig(oauth_keys=f"ftp://{login}@login.invalid/keys"),
     ],
 )

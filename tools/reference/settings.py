@@ -45,7 +45,6 @@ TEST_HOOKS: Final = ("on_step",)
 """Settings that exist for raftlog's own tests. They keep working, but users are not shown them."""
 _DERIVED_DEFAULTS: Final = {
     ("producer", "acks"): '{default}, or 0 with `semantics="at-most-once"`',
-    ("consumer", "enable_auto_commit"): '{default}, or true with `semantics="at-most-once"`',
     ("consumer", "on_lost"): "the value of `on_revoked`",
     ("process", "batch_records"): "not set",
     ("process", "dead_letters"): "the name of the source topic, followed by `.dead`",

@@ -14,12 +14,11 @@ from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import check_timeout
-from raftlog.errors import ConfigError, DamagedData, IncompatibleVersion, NeedsUpgrade, RaftlogError
+from raftlog.errors import ConfigError, DamagedData, RaftlogError
 from raftlog.net.rpc_losses import AcceptLossesRequest
 from raftlog.net.rpc_points import DescribePointsRequest
 from raftlog.record.consents import ACCEPTED, POWER, KnownLoss
 from raftlog.record.runs import Runs
-from raftlog.util.commands import shell_command
 
 
 class ConsentMethods(ClusterMethods):
@@ -52,7 +51,6 @@ class ConsentMethods(ClusterMethods):
         Raises:
             UnknownTopic, ConfigError: Nothing was accepted.
             PermissionDenied: The user may not alter the cluster.
-            NeedsUpgrade: The cluster is below feature level 12.
             ConnectionLost, RequestTimeout: The losses may have been accepted.
         """
         check_timeout(timeout)
@@ -69,10 +67,7 @@ class ConsentMethods(ClusterMethods):
             return await _with_restore_points(cluster, losses, timeout)
         if losses:
             request = AcceptLossesRequest([_consent_to(loss) for loss in losses])
-            try:
-                await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
-            except (NeedsUpgrade, IncompatibleVersion) as error:
-                raise _needs_upgrade(cluster.name) from error
+            await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
         return losses
 
 
@@ -111,14 +106,6 @@ def _consent_to(loss: PendingLoss) -> KnownLoss:
         return KnownLoss(topic_id, loss.partition, POWER, loss.start_offset, term=loss.term)
     return KnownLoss(
         topic_id, loss.partition, ACCEPTED, start=loss.start_offset, end=loss.end_offset, brokers=loss.brokers
-    )
-
-
-def _needs_upgrade(cluster: str) -> NeedsUpgrade:
-    return NeedsUpgrade(
-        "cannot accept a loss, because the cluster is below feature level 12",
-        hint=f"install this release on every node, drain any broker that is lost for good, and run "
-        f"{shell_command('raftlog upgrade', cluster=cluster)}",
     )
 
 

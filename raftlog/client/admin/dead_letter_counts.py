@@ -40,7 +40,7 @@ class DeadLetterSurvey:
 
 
 async def count_dead_letters(cluster: ClusterClient, timeout: float = TIMEOUT_S) -> DeadLetterSurvey:
-    """Ask all brokers for their counts, omitting brokers that do not respond or run an older release."""
+    """Ask all brokers for their counts, omitting brokers that do not respond."""
     try:
         metadata = await cluster.metadata(None, timeout=timeout)
     except RaftlogError:

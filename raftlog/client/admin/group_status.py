@@ -1,5 +1,5 @@
 """Adds to the descriptions of groups what their processors are doing, whether they are stalled, and their
-dead letters. Brokers of release 1.1 report none of this, and the descriptions then stay as they are.
+dead letters.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.errors import IncompatibleVersion, RaftlogError
+from raftlog.errors import RaftlogError
 from raftlog.net.rpc import TopicRow
 from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow, UnreadRow
 from raftlog.record.mirror_notes import mirrored_topic
@@ -31,7 +31,7 @@ from raftlog.record.worker_status import RUNNING, WorkerReport
 
 
 async def status_of(cluster: ClusterClient, group: str, timeout: float) -> GroupStatusRow | None:
-    """Return a group's status, or None if its coordinator does not know the group or runs an older release.
+    """Return a group's status, or None if its coordinator does not know the group.
 
     Raises:
         PermissionDenied, ConnectionLost, RequestTimeout.
@@ -88,11 +88,8 @@ async def _fetch_statuses(
     cluster: ClusterClient, view: PartitionView, groups: list[str] | None, timeout: float
 ) -> list[GroupStatusRow]:
     request = GroupStatusRequest(view.topic_id, view.index, groups)
-    try:
-        response, _ = await cluster.call_leader(view, request, timeout=timeout)
-        return response.groups
-    except IncompatibleVersion:
-        return []
+    response, _ = await cluster.call_leader(view, request, timeout=timeout)
+    return response.groups
 
 
 def queue_topic_of(status: GroupStatusRow) -> str | None:

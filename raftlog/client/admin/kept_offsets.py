@@ -8,19 +8,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from contextlib import AsyncExitStack
-from functools import cache
 from typing import Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
-from raftlog.errors import IncompatibleVersion, NeedsUpgrade, RaftlogError
+from raftlog.errors import RaftlogError
 from raftlog.net.rpc import KeepOffsetsRequest
-from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
 RETRY_S: Final = 30.0
-"""How often a worker repeats a request that has failed, for example until the cluster has been upgraded."""
+"""How often a worker repeats a request that has failed."""
 _TIMEOUT_S: Final = 10.0
 
 
@@ -37,23 +35,11 @@ async def keep_offsets(cluster: ClusterClient, group: str) -> bool:
         view = await coordinator(cluster, GROUPS_TOPIC, group, timeout=_TIMEOUT_S)
         request = KeepOffsetsRequest(view.topic_id, view.index, group)
         await cluster.call_leader(view, request, timeout=_TIMEOUT_S)
-    except IncompatibleVersion, NeedsUpgrade:
-        _warn_once(group, cluster.name)
     except RaftlogError as error:
         log.info("group %s: cannot protect the committed offsets from expiry yet: %s", group, error)
     else:
         return True
     return False
-
-
-@cache
-def _warn_once(group: str, cluster: str) -> None:
-    log.warning(
-        "group %s: the committed offsets expire if the group is idle for offsets_retention_ms, because the "
-        "cluster is below feature level 9. When every broker runs this release, run %s",
-        group,
-        shell_command("raftlog upgrade", cluster=cluster),
-    )
 
 
 async def start_keeping_offsets(cluster: ClusterClient, group: str, stack: AsyncExitStack) -> None:

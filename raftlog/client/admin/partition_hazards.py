@@ -1,7 +1,6 @@
 """Finds out whether adding partitions to a topic would make results wrong.
 
-The check runs in the client, so it also works with brokers of older releases. Brokers do not enforce it,
-because workers of release 1.1 extend their own state topics, and Kafka's clients have no way to insist.
+The check runs in the client. Brokers do not enforce it, because Kafka's clients have no way to insist.
 """
 
 from __future__ import annotations

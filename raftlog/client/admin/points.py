@@ -11,10 +11,10 @@ from raftlog.archive.point import Point, PointName
 from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.errors import Busy, ConfigError, DataNotFound, IncompatibleVersion, NeedsUpgrade
+from raftlog.errors import Busy, ConfigError, DataNotFound
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Request, Struct
-from raftlog.util.commands import for_cluster, shell_command
+from raftlog.util.commands import shell_command
 from raftlog.util.times import parse_past_time
 from raftlog.util.units import Span, seconds_of
 
@@ -209,10 +209,5 @@ async def _take_cut(cluster: ClusterClient, timeout: float) -> rpc.TakeCutRespon
 
 
 async def _call[R: Struct](cluster: ClusterClient, request: Request[R], timeout: float) -> R:
-    try:
-        response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
-    except IncompatibleVersion as error:
-        raise for_cluster(
-            NeedsUpgrade("restore points need brokers of release 1.3 or later"), cluster.name
-        ) from error
+    response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=timeout)
     return response

@@ -20,10 +20,8 @@ from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import (
     ConfigError,
-    IncompatibleVersion,
     InvalidRecord,
     InvalidTopic,
-    NeedsUpgrade,
     UnknownTopic,
 )
 from raftlog.net.rpc_schedules import (
@@ -33,10 +31,8 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.record.encoding import encode_value
-from raftlog.record.feature_levels import SCHEDULES_LEVEL
 from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
-from raftlog.util.commands import for_cluster
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in
 
@@ -54,7 +50,7 @@ _CRON_ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-"""The client expands these, so that brokers of any release can follow the schedule."""
+"""The client expands these, so a stored schedule always has five fields."""
 _CONCURRENT_TOPICS_MAX: Final = 100
 """The number of topics whose schedules are requested concurrently."""
 
@@ -145,7 +141,6 @@ class ScheduleMethods(ClusterMethods):
         Raises:
             ConfigError, InvalidRecord, RecordTooLarge: The schedule is invalid, or the topic already has
                 1,000 schedules.
-            NeedsUpgrade: The cluster's feature level is below 7.
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         if (cron is None) == (every is None):
@@ -174,16 +169,7 @@ class ScheduleMethods(ClusterMethods):
         # Check the size in the client, because a broker closes the connection if a request is far too large.
         schedule.check_size()
 
-        try:
-            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-        # A broker of an older release does not know this request.
-        except IncompatibleVersion as error:
-            needs_upgrade = NeedsUpgrade(
-                f"cannot set the schedule, because schedules need feature level {SCHEDULES_LEVEL}: "
-                f"{error.message}",
-                needed=SCHEDULES_LEVEL,
-            )
-            raise for_cluster(needs_upgrade, self._cluster.name) from error
+        answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         return _describe(topic, answer.schedules[0])
 
     async def describe_schedules(self, topic: str | None = None) -> list[ScheduleDescription]:
@@ -231,11 +217,7 @@ class ScheduleMethods(ClusterMethods):
     async def _schedules_of(self, topic: str) -> list[ScheduleDescription]:
         view = await self._schedule_partition(topic)
         request = DescribeSchedulesRequest(view.topic_id, view.index)
-        try:
-            answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
-        # This broker is too old to support schedules, so none can have been created.
-        except IncompatibleVersion:
-            return []
+        answer, _ = await self._cluster.call_leader(view, request, timeout=CALL_TIMEOUT_S)
         return [_describe(topic, row) for row in answer.schedules]
 
     async def _schedule_partition(self, topic: str) -> PartitionView:

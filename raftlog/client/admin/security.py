@@ -163,7 +163,6 @@ class SecurityMethods(ClusterMethods):
 
         Raises:
             ConfigError, PermissionDenied: Nothing was changed.
-            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
             ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         from raftlog.security.settings import SecurityConfig
@@ -190,7 +189,7 @@ class SecurityMethods(ClusterMethods):
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.
-            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The user may have been created.
         """
         cluster = self._cluster
@@ -252,7 +251,7 @@ class SecurityMethods(ClusterMethods):
             timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, InvalidTopic, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The ACLs may have been added.
         """
         acls = parse_acls(
@@ -334,7 +333,7 @@ class SecurityMethods(ClusterMethods):
             All limits of this quota after the change.
 
         Raises:
-            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The limits may have been changed.
         """
         if user:

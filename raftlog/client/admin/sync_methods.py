@@ -226,7 +226,6 @@ class BlockingMethods(ABC):
 
         Raises:
             UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
-            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
             ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         return self._call(self._admin().alter_topic(name, config, timeout, require_point=require_point))
@@ -291,7 +290,6 @@ class BlockingMethods(ABC):
         Raises:
             ConfigError: One of the ids has never existed. Nothing was acknowledged.
             PermissionDenied: The user may not alter the cluster.
-            NeedsUpgrade: The cluster is below feature level 10.
             ConnectionLost, RequestTimeout.
         """
         self._call(self._admin().acknowledge(losses, timeout))
@@ -532,7 +530,6 @@ class BlockingMethods(ABC):
         Raises:
             ConfigError, InvalidRecord, RecordTooLarge: The schedule is invalid, or the topic already has
                 1,000 schedules.
-            NeedsUpgrade: The cluster's feature level is below 7.
             UnknownTopic, ConnectionLost, RequestTimeout.
         """
         return self._call(
@@ -638,7 +635,6 @@ class BlockingMethods(ABC):
 
         Raises:
             ConfigError, PermissionDenied: Nothing was changed.
-            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
             ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         return self._call(self._admin().alter_security(settings, timeout))
@@ -649,7 +645,7 @@ class BlockingMethods(ABC):
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.
-            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The user may have been created.
         """
         self._call(self._admin().add_user(name, password, timeout))
@@ -704,7 +700,7 @@ class BlockingMethods(ABC):
             timeout: The timeout in seconds.
 
         Raises:
-            ConfigError, InvalidTopic, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, InvalidTopic, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The ACLs may have been added.
         """
         self._call(
@@ -764,7 +760,7 @@ class BlockingMethods(ABC):
             All limits of this quota after the change.
 
         Raises:
-            ConfigError, PermissionDenied, NeedsUpgrade: Nothing was changed.
+            ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The limits may have been changed.
         """
         return self._call(self._admin().set_quota(limits, user=user, client_id=client_id, timeout=timeout))
@@ -870,7 +866,6 @@ class BlockingMethods(ABC):
         Raises:
             UnknownTopic, ConfigError: Nothing was accepted.
             PermissionDenied: The user may not alter the cluster.
-            NeedsUpgrade: The cluster is below feature level 12.
             ConnectionLost, RequestTimeout: The losses may have been accepted.
         """
         return self._call(self._admin().accept_loss(topic, only=only, dry_run=dry_run, timeout=timeout))

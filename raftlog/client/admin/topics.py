@@ -392,7 +392,6 @@ class TopicMethods(ClusterMethods):
 
         Raises:
             UnknownTopic, InvalidTopic, ConfigError: Nothing was changed.
-            NeedsUpgrade: The cluster must be upgraded first, with :meth:`upgrade`.
             ConnectionLost, RequestTimeout: The settings may have been changed.
         """
         from raftlog.config import TopicConfig
@@ -543,7 +542,6 @@ class TopicMethods(ClusterMethods):
         Raises:
             ConfigError: One of the ids has never existed. Nothing was acknowledged.
             PermissionDenied: The user may not alter the cluster.
-            NeedsUpgrade: The cluster is below feature level 10.
             ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)

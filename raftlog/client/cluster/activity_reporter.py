@@ -85,6 +85,5 @@ class ActivityReporter:
 
 
 def _report(connection: RpcConnection, activity: int) -> None:
-    # The report is part of a metadata request, because older brokers ignore a field that they do not know.
     request = MetadataRequest([], without_brokers=True, activity=activity)
     connection.request(request).add_done_callback(ignore_exception)

@@ -368,8 +368,7 @@ class ClusterClient:
         async def attempt_listing() -> list[TopicRow]:
             connection = await self.connections.any(deadline=deadline)
             answer, _ = await self.call(connection, MetadataRequest(None, among=among), timeout=timeout)
-            # Brokers before release 1.5 ignore ``among``.
-            rows = [row for row in answer.topics if among is None or row.name in among]
+            rows = answer.topics
             cached = [row for row in rows if among is not None or row.name in self.cache.topics]
             self._apply_metadata(msgspec.structs.replace(answer, topics=cached))
             self._reject_outdated(answer)

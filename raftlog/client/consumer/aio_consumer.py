@@ -150,7 +150,7 @@ class Consumer(Handle, Generic[ValueT]):
             records = take()
             # Unlike ``auto_commit``, this setting commits the records before the user gets them (at most
             # once).
-            if records and core.config.enable_auto_commit:
+            if records and core.config.commits_before_processing:
                 await self._perform(core.in_group.commit_taken())
             if records:
                 return records

@@ -253,7 +253,7 @@ class AssignedPartition:
         self.unchecked_until_index = 0
         """The index in ``decoded`` up to which an iterator may return records without further checks."""
         self.committed_ahead = 0
-        """With ``enable_auto_commit``, the offset up to which records were committed before the iterator
+        """With at-most-once semantics, the offset up to which records were committed before the iterator
         returns them.
         """
         self.current_chunk: tuple[memoryview, Aborted, Iterator[tuple[FrameHeader, int]]] | None = None

@@ -67,7 +67,7 @@ class Assignment:
         self._cluster = cluster
         self._isolation = ISOLATIONS[config.isolation]
         self._in_group = config.group is not None
-        self._tracks_open_records = self._in_group and not config.enable_auto_commit
+        self._tracks_open_records = self._in_group and not config.commits_before_processing
         self._reset = COMMITTED if self._in_group else RESETS[config.auto_offset_reset]
         self._fetcher = fetcher
         self._raise_or_reset = raise_or_reset

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
-from raftlog.errors import IncompatibleVersion, OffsetOutOfRange, UnknownTopic
+from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.net.rpc import ArchivedVolumesRequest
 from raftlog.record.types import TopicPartition
 
@@ -26,17 +26,16 @@ def is_compacted(cluster: ClusterClient, topic: str) -> bool:
 async def compacted_beyond(
     cluster: ClusterClient, stops: Mapping[PartitionView, int]
 ) -> dict[TopicPartition, int]:
-    """Return the offset that compaction has reached in each partition where that is beyond the stop offset.
-
-    Brokers of release 1.1 and older do not report that offset, so their partitions are never included.
+    """Return the offset that compaction has reached in each partition where that is beyond the stop
+    offset.
     """
 
     async def reached(view: PartitionView, stop: int) -> int:
         request = ArchivedVolumesRequest(view.topic_id, view.index, stop, stop)
         try:
             response, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
-        except IncompatibleVersion, OffsetOutOfRange, UnknownTopic:
-            # Either the broker cannot report the offset, or the records have been deleted anyway.
+        except OffsetOutOfRange, UnknownTopic:
+            # The records have been deleted anyway.
             return 0
         return response.volumes_end
 

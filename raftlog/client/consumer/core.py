@@ -456,7 +456,7 @@ class ConsumerCore:
         """
         partition = self.assignment.current
         ready = partition.cursor + partition.available()
-        if self.config.enable_auto_commit and partition.first_offset is not None:
+        if self.config.commits_before_processing and partition.first_offset is not None:
             ready = min(ready, partition.index_of(partition.committed_ahead))
         self.assignment.positions_before_last_poll = {partition: partition.position or 0}
         partition.unchecked_until_index = ready

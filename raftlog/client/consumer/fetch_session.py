@@ -3,15 +3,12 @@
 The broker remembers each requested partition until it has returned data for it. A request therefore lists
 only partitions that are not already pending, and a response lists only those with new data. Each request for
 a partition gets a new number. A response that races with a seek carries the old number, and is ignored.
-
-A broker from a release without sessions responds for every partition in the request. The only difference is
-that each partition is then requested again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
@@ -40,8 +37,6 @@ class FetchInFlight:
     """A fetch request that is still waiting for its response."""
 
     session: FetchSession
-    first_number: int
-    """The session's number for the first partition in the request."""
     sent_at: float
     deadline: float
     """The deadline for the response. The connection is closed if it passes."""
@@ -149,20 +144,14 @@ class FetchSession:
 
         ends_at = now + (config.fetch_wait_ms + config.request_timeout_ms) / 1000
         self.in_flight += 1
-        return FetchInFlight(self, first_number, now, ends_at), self.connection.request(request)
+        return FetchInFlight(self, now, ends_at), self.connection.request(request)
 
     def completed(
-        self, flight: FetchInFlight, response: FetchResponse, payload: memoryview
+        self, response: FetchResponse, payload: memoryview
     ) -> Iterator[tuple[PendingFetch, FetchedPartition, memoryview]]:
         """Yield each pending fetch that the response completes, with its result and its data."""
-        rows = response.partitions
-        numbers: Sequence[int] | None = response.numbers
-        if numbers is None:
-            # A broker without sessions responds for every partition of the request, in order.
-            numbers = range(flight.first_number, flight.first_number + len(rows))
-
         chunk_start = 0
-        for number, row in zip(numbers, rows, strict=True):
+        for number, row in zip(response.numbers or (), response.partitions, strict=True):
             pending = self.pending.pop(number, None)
             if pending is not None:
                 yield pending, row, payload[chunk_start : chunk_start + row.length]

@@ -397,7 +397,7 @@ class Fetcher:
             response, payload = future.result()
             waited_s = self._loop.time() - flight.sent_at
             is_early = waited_s < _EARLY_RESPONSE_SHARE * self._config.fetch_wait_ms / 1000
-            for pending, row, chunk in session.completed(flight, response, payload):
+            for pending, row, chunk in session.completed(response, payload):
                 self._handle_partition_response(pending, row, chunk, is_early)
             has_news = bool(response.partitions)
         elif isinstance(error, RaftlogError):

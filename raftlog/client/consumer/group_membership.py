@@ -60,7 +60,7 @@ from raftlog.record.types import TopicPartition
 log = logging.getLogger("raftlog.client")
 
 NATIVE_MEMBER_ID: Final = re.compile("[0-9a-f]{32}")
-"""Matches the member ids of raftlog's own consumers in every release. A Kafka consumer's id is a UUID in
+"""Matches the member ids of raftlog's own consumers. A Kafka consumer's id is a UUID in
 base64 or with hyphens.
 """
 HEARTBEAT_TIMEOUT_S: Final = 10.0
@@ -379,8 +379,8 @@ class Membership:
         """
         now = self._loop.time()
         topics = tuple(name for name in self._topics if self._retry_denied_topic_at.get(name, 0.0) <= now)
-        # The first heartbeat of a new roll call is not a long poll. A coordinator of release 1.6 ignores roll
-        # calls, and would hold back the response for which the read is waiting.
+        # The first heartbeat of a new roll call is not a long poll, because the read is waiting for its
+        # response.
         responded_roll_call, _ = self._roll_call_result
         is_long_poll = roll_call == responded_roll_call
         request = self._build_heartbeat(topics, roll_call, is_long_poll=is_long_poll)

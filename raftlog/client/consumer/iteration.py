@@ -106,7 +106,7 @@ class Iteration:
             # between.
             arrivals_before = core.arrival_count
             assignment.begin_reading(self._weak_self, self._stop_offsets)
-            # With ``enable_auto_commit``, records are committed before they are returned. No other consumer
+            # With at-most-once semantics, records are committed before they are returned. No other consumer
             # will read those, so release them to the iterator before any rebalance.
             if core.has_committed_ahead:
                 core.release_current()
@@ -122,7 +122,7 @@ class Iteration:
                     deadline = core.deadline(self._idle_timeout)
 
             if core.decode_current():
-                if core.config.enable_auto_commit:
+                if core.config.commits_before_processing:
                     yield from core.in_group.commit_decoded(assignment.current)
                 # Let the iterator return the decoded records without coming back here for each.
                 core.release_current()

@@ -86,7 +86,9 @@ async def find_mirror_progress(cluster: ClusterClient, name: str) -> MirrorProgr
     topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
     try:
         commits = await _fetch_commits(cluster, topic, topic.topic_id)
-    except PermissionDenied:  # only brokers before release 1.4 deny this request to a reader of the topic
+    # A reader of the topic may describe its mirror's group, unless an ACL denies that. Such an ACL may cover
+    # all groups, and must not keep the user from reading topics.
+    except PermissionDenied:
         return no_mirror
     if commits is None:
         return no_mirror

@@ -151,26 +151,18 @@ class OffsetFinder:
         if timestamp_ms > _TIME_MAX:
             return await self.find_each(views, OFFSET_LATEST)
 
-        responses: dict[PartitionView, OffsetAnswer] = {}
-        if timestamp_ms < 0:
-            # Brokers interpret negative timestamps as sentinels such as OFFSET_EARLIEST, so scan from the
-            # beginning instead. Few logs start with even older records, so the first record usually matches.
-            offsets = await self.find_each(views, OFFSET_EARLIEST)
-            inexact = list(range(len(views)))
-        else:
-            offsets = await self.find_each(views, timestamp_ms, responses)
-            # Older brokers return the start of a batch, which may lie before the record, and echo the
-            # requested time. Scan these partitions to find the exact record.
-            inexact = [
-                number for number, view in enumerate(views) if responses[view].timestamp_ms == timestamp_ms
-            ]
+        if timestamp_ms >= 0:
+            return await self.find_each(views, timestamp_ms)
 
-        exact_offsets = await asyncio.gather(
-            *(self._scan_for_timestamp(views[number], offsets[number], timestamp_ms) for number in inexact)
+        # Brokers interpret negative timestamps as sentinels such as OFFSET_EARLIEST, so scan from the
+        # beginning instead. Few logs start with even older records, so the first record usually matches.
+        starts = await self.find_each(views, OFFSET_EARLIEST)
+        return await asyncio.gather(
+            *(
+                self._scan_for_timestamp(view, start, timestamp_ms)
+                for view, start in zip(views, starts, strict=True)
+            )
         )
-        for number, offset in zip(inexact, exact_offsets, strict=True):
-            offsets[number] = offset
-        return offsets
 
     async def _scan_for_timestamp(self, view: PartitionView, offset: int, timestamp_ms: int) -> int:
         """Scan forward from ``offset``, and return the offset of the first record at or after the time."""

@@ -28,7 +28,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED, OffsetAnswer
+from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, OffsetAnswer
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
 from raftlog.util.commands import shell_command
 
@@ -135,13 +135,6 @@ class ReadEnds:
         """Wait for what was committed at the latest lookup. Return the ends, and what is still held back."""
         ends = {view: self._latest_responses[view].offset for view in views}
         committed_ends = {view: self._latest_responses[view].committed_end for view in views}
-        # Brokers up to release 1.5 do not report where the committed records end, so assume the worst.
-        unknown = [view for view, end in committed_ends.items() if end < 0]
-        if unknown:
-            finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
-            high_watermarks = await finder.find_each(unknown, OFFSET_LATEST)
-            committed_ends.update(zip(unknown, high_watermarks, strict=True))
-
         blocked = [view for view in views if committed_ends[view] > ends[view]]
         held_back: _HeldBackBy = {}
         later_ends = await asyncio.gather(
@@ -173,9 +166,8 @@ class ReadEnds:
             # The oldest open transaction is the one that holds back the last stable offset.
             oldest = state.open[0]
             identity = Identity(oldest.producer_id, oldest.epoch)
-            # Measure its age by the leader's clock. Brokers up to release 1.5 report that as 0.
-            now_ms = state.now_ms or cluster.runtime.wall_ms()
-            age_s = (now_ms - oldest.start_ms) / 1000
+            # Measure its age by the leader's clock.
+            age_s = (state.now_ms - oldest.start_ms) / 1000
             left_s = min(WAIT_AGE_S - age_s, deadline - asyncio.get_running_loop().time())
             # This process cannot end its own transaction while it waits here.
             if left_s <= 0 or cluster.identities.is_own_transaction(identity):
@@ -217,15 +209,12 @@ class ReadEnds:
 
         remedy = self._remedy_for(identity, transactional_id, topic=held_back[0].view.topic)
 
-        # An older broker does not report where the committed records end, so the offsets may hold none.
-        is_certain = any(self._latest_responses[part.view].committed_end >= 0 for part in held_back)
-        verb = "lacks" if is_certain else "may lack"
         transaction = (
             f"of producer {identity.producer_id}" if transactional_id is None else repr(transactional_id)
         )
         log.warning(
-            "this read %s committed records, because the open transaction %s holds back the offsets %s. %s",
-            verb,
+            "this read lacks committed records, because the open transaction %s holds back the offsets "
+            "%s. %s",
             transaction,
             ranges,
             remedy,

@@ -21,17 +21,13 @@ from raftlog.config import ProducerConfig
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
-    IncompatibleVersion,
     InvalidTransaction,
-    NeedsUpgrade,
     ProducerFenced,
     RaftlogError,
     TransactionAborted,
     TransactionTimedOut,
 )
 from raftlog.net.rpc_transactions import EnlistRequest, OpenOnceRequest
-from raftlog.record.feature_levels import ONCE_LEVEL
-from raftlog.util.commands import for_cluster
 from raftlog.util.names import ID_LENGTH_MAX, ONCE_PREFIX
 
 log = logging.getLogger("raftlog.client")
@@ -152,13 +148,7 @@ class OnceManager(TransactionManager):
         If it has, the response has no producer identity, and this attempt discards its records.
         """
         request = OpenOnceRequest(place.topic_id, place.index, self.transactional_id, self._timeout_ms)
-        try:
-            response, _ = await self._cluster.call_leader(place, request, timeout=timeout)
-        except IncompatibleVersion as error:
-            too_old = NeedsUpgrade(
-                f"log.once needs feature level {ONCE_LEVEL}: {error.message}", needed=ONCE_LEVEL
-            )
-            raise for_cluster(too_old, self._cluster.name) from error
+        response, _ = await self._cluster.call_leader(place, request, timeout=timeout)
 
         if response.identity is not None:
             self._session.identity = Identity(*response.identity)

@@ -10,7 +10,7 @@ does not know whether its transaction has committed, and these rules apply:
   background work therefore never overlaps a later transaction.
 - If the transaction has committed, ``commit`` returns normally, and ``abort`` raises AlreadyCommitted.
 - If neither of them has told the program, ``begin`` raises AlreadyCommitted once, because the new transaction
-  may be a repetition. After a signal it only logs a warning, because release 1.8 let such programs continue.
+  may be a repetition. After a signal it only logs a warning, so that the program can continue.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from typing import Any, Generic, ParamSpec, Self, overload
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.handle import Handle, leaving
-from raftlog.client.runs.arguments import digest_of
+from raftlog.client.runs.arguments import digest_of, hides_arguments
 from raftlog.client.runs.core import RunCore
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
 from raftlog.serde import Serde
@@ -41,11 +41,6 @@ class Run(Handle, Generic[ValueT]):
         """The names of the finished steps. See :attr:`raftlog.Run.finished`."""
         return tuple(self._core.stored_results)
 
-    @property
-    def stale(self) -> tuple[str, ...]:
-        """The steps whose arguments have changed. See :attr:`raftlog.Run.stale`."""
-        return tuple(self._core.stale_steps)
-
     @overload
     async def step(
         self: Run[Undeclared],
@@ -75,7 +70,7 @@ class Run(Handle, Generic[ValueT]):
         await self._open()
         core = self._core
         arguments = digest_of(fn, args, kwargs)
-        stored = core.begin(name, arguments)
+        stored = core.begin(name, None if hides_arguments(fn, args, kwargs) else arguments)
 
         if stored is None:  # No earlier program has finished this step.
             try:

@@ -32,6 +32,11 @@ def digest_of(fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, 
     return digest.hexdigest().encode()
 
 
+def hides_arguments(fn: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a step is a lambda without arguments, by which a program opts out of the comparison."""
+    return not args and not kwargs and getattr(fn, "__name__", "") == "<lambda>"
+
+
 def _encode(value: Any) -> bytes:
     try:
         # Unlike the encoder, to_builtins can also sort dicts whose keys are not strings.

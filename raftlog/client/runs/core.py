@@ -16,7 +16,6 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.runs.records import BYTES, NONE, StoredResult
 from raftlog.client.runs.store import RETENTION_MS_MIN, Changes, RunStore
-from raftlog.compat.deprecation import warn_deprecated
 from raftlog.errors import (
     Closed,
     ConfigError,
@@ -84,8 +83,6 @@ class RunCore:
         self._pending_results: OrderedDict[str, StoredResult] = OrderedDict()
         """Results of finished steps that are waiting to be committed."""
         self._started_steps: set[str] = set()
-        self.stale_steps: list[str] = []
-        """The steps that have returned a result which was stored for other arguments."""
         self._renewal_task: asyncio.Task[None] | None = None
         self._is_closed = False
 
@@ -134,14 +131,15 @@ class RunCore:
 
     # -- steps -----------------------------------------------------------------------------------------------
 
-    def begin(self, step: str, arguments_digest: bytes) -> StoredResult | None:
+    def begin(self, step: str, arguments_digest: bytes | None) -> StoredResult | None:
         """Register the start of a step, and return its stored result if it has one. Thread-safe.
 
         Args:
-            arguments_digest: the digest of the step's arguments.
+            arguments_digest: the digest of the step's arguments, or None to accept any stored result.
 
         Raises:
-            ConfigError: this program has already used the step name.
+            ConfigError: this program has already used the step name, or the stored result is for other
+                arguments.
         """
         check_name(step, "a step")
         if step in self._started_steps:
@@ -152,16 +150,13 @@ class RunCore:
             )
 
         stored = self.stored_results.get(step)
-        # An empty digest means that an older release stored the result, so the arguments cannot be compared.
-        if stored is not None and stored.arguments not in (b"", arguments_digest):
-            # This cannot be an error in 1.x, because working programs pass the time or a temporary folder.
-            warn_deprecated(
-                f"returning the stored result of step {step!r} in run {self.name!r} for changed arguments",
-                since="1.2",
-                instead=f"run.forget({step!r}) to run the step again, or pass arguments that may change "
-                "through a lambda",
+        # A result that was stored before release 1.2 has no digest, so its arguments cannot be compared.
+        if stored is not None and stored.arguments and arguments_digest not in (None, stored.arguments):
+            raise ConfigError(
+                f"step {step!r} in run {self.name!r} has a stored result for other arguments",
+                hint=f"call run.forget({step!r}) to run the step again. If the arguments are meant to "
+                "change between attempts, hide them in a lambda, which gets the stored result",
             )
-            self.stale_steps.append(step)
 
         self._started_steps.add(step)
         return stored
@@ -270,7 +265,6 @@ class RunCore:
             changes = dict.fromkeys(names or self.stored_results)
             await self._write(changes, "no results were deleted", renew=not names)
             self._started_steps.difference_update(changes)
-            self.stale_steps[:] = [step for step in self.stale_steps if step not in changes]
 
     async def _write(
         self, changes: Changes, consequence: str, seconds: float | None = None, renew: bool = False

@@ -11,7 +11,7 @@ from typing import Any, Generic, ParamSpec, overload
 
 from raftlog.client.cluster.io_handle import IoHandle
 from raftlog.client.cluster.process_client import HasProcessClient, ProcessClient
-from raftlog.client.runs.arguments import digest_of
+from raftlog.client.runs.arguments import digest_of, hides_arguments
 from raftlog.client.runs.core import RunCore
 from raftlog.errors import SerializationError
 from raftlog.record.value_types import PlainT, Undeclared, ValueT
@@ -50,11 +50,6 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
         """The names of the steps that this program or earlier ones have finished, in order of completion."""
         return tuple(self._core.stored_results)
 
-    @property
-    def stale(self) -> tuple[str, ...]:
-        """The steps that have returned a stored result although their arguments had changed."""
-        return tuple(self._core.stale_steps)
-
     @overload
     def step(
         self: Run[Undeclared], name: str, fn: Callable[P, PlainT], /, *args: P.args, **kwargs: P.kwargs
@@ -72,8 +67,7 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
 
         Args:
             name: the name of the step, which must be unique within the program. A restarted program finds the
-                result by this name. If arguments that are plain data have changed, the call still returns the
-                stored result, but issues a FutureWarning and adds the step to :attr:`stale`.
+                result by this name.
             fn: the function to call on the current thread. If it raises, the exception propagates and nothing
                 is stored.
 
@@ -82,14 +76,16 @@ class Run(IoHandle[RunCore], Generic[ValueT]):
             tuple always comes back as a list.
 
         Raises:
-            ConfigError: this program has already used the step name.
+            ConfigError: this program has already used the step name, or the step's stored result is for other
+                arguments. Only arguments that are plain data are compared, and a lambda without arguments is
+                not.
             SerializationError, RecordTooLarge: the result cannot be stored.
             ProducerFenced: another program has taken over the run. The result was not stored.
         """
         self._check_open()
         core = self._core
         arguments = digest_of(fn, args, kwargs)
-        stored = core.begin(name, arguments)
+        stored = core.begin(name, None if hides_arguments(fn, args, kwargs) else arguments)
         if stored is not None:
             log.info("run %r: step %r has already finished, using its stored result", core.name, name)
             return core.decode(name, stored)

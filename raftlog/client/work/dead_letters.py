@@ -36,7 +36,9 @@ ERROR_CHARS_MAX: Final = 1_000
 EXTRA_BYTES: Final = 16 << 10
 """Allowance for the headers that make a dead letter larger than its original record."""
 PROCESSOR_HEADER: Final = "dead.kind", b"processor"
-"""Marks a dead letter of ``log.process``, which is retried in its group only. Release 1.1 omits it."""
+"""Marks a dead letter of ``log.process``, which is retried in its group only. Those of release 1.1 lack
+it.
+"""
 TIMER_OFFSET: Final = -1
 """The offset of the record that stands for a timer, in an item and in a dead letter."""
 TIMER_HEADER: Final = "dead.timer"

@@ -95,9 +95,8 @@ def retry_of(letter: Record, topic: str, partition: int) -> Output:
     key = letter.key
     headers = letter.headers
     if timer_kind_of(letter) == "window":
-        # Workers of release 1.2 cannot retry a failed window, and must not process this record as ordinary
-        # input. They reject records that have no key, so remove the key on purpose. Newer workers read the
-        # key from the header.
+        # The retry of a failed window is not ordinary input. It is stored without a key, which it has in a
+        # header instead.
         headers = ((WINDOW_KEY_HEADER, key), *headers)
         key = None
     return Output(

@@ -64,8 +64,7 @@ manifest can skip the earlier manifests.
 FULL_SUMMARIES_UNTIL: Final = 10_000
 """Up to this number of commits, a summary manifest lists all data files so far.
 
-After that, a summary lists only the files since the previous summary, which keeps its size constant. Release
-1.2 and older cannot decode such partial summaries, so they fail instead of silently missing files.
+After that, a summary lists only the files since the previous summary, which keeps its size constant.
 """
 _SUMMARIES_AT_ONCE_MAX: Final = 64
 _KNOWN_FOLDERS_MAX: Final = 1024

@@ -114,12 +114,12 @@ class StateCall:
         if self._event_time is not None and self._event_time.lateness_ms is not None:
             self.time_max = now_ms + AHEAD_MS
 
-    def warn_if_slow(self, part: PartitionState) -> None:
+    def warn_if_slow(self) -> None:
         """Log once why the operator is avoidably slow, if it is."""
         if self._has_checked_speed:
             return
         self._has_checked_speed = True
-        warning = self.operator.slowness(part.version)
+        warning = self.operator.slowness()
         if warning is not None:
             log.warning("group %s: %s", self.work.group, warning)
 
@@ -336,7 +336,7 @@ class StateCall:
         return scope.changes
 
     def converted(self, part: PartitionState, key: bytes) -> dict[bytes, bytes | None]:
-        """Return the changes that bring a key from the old format to the new one."""
+        """Return the changes that spread a key's main entry, which is in format 1, over slots."""
         scope = self.scope(part, key)
         self.operator.convert(scope)
         return scope.changes

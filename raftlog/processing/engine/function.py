@@ -12,7 +12,7 @@ from raftlog.processing.engine.copying import copy_run
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stored_state import values
-from raftlog.processing.stored_state.layout import KEY_PREFIX, MAIN, NEW_FORMAT, OLD_FORMAT
+from raftlog.processing.stored_state.layout import KEY_PREFIX, MAIN
 from raftlog.record.fields import Field
 from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record
@@ -85,10 +85,9 @@ class KeyedFunction(Operator):
         self.timers_have_outputs = state.on_timer is not None
         self._function = function
         self._on_timer = state.on_timer
-        self._serdes = {
-            version: values.serde_for(state.serde, version) for version in (OLD_FORMAT, NEW_FORMAT)
-        }
-        self._decode = self._serdes[NEW_FORMAT].deserialize
+        serde = values.serde_for(state.serde)
+        self._encode = serde.serialize
+        self._decode = serde.deserialize
         self._has_event_time = has_event_time
 
     def on_record(self, scope: Scope, record: Record) -> Any:
@@ -160,9 +159,7 @@ class KeyedFunction(Operator):
         return effect
 
     def _store(self, scope: Scope, value: Any, timer: int | None) -> None:
-        # Later formats store values in the same way as NEW_FORMAT.
-        serde = self._serdes[min(scope.part.version, NEW_FORMAT)]
-        scope.put(MAIN, None if value is None else serde.serialize(value), timer)
+        scope.put(MAIN, None if value is None else self._encode(value), timer)
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:
         """Clear the timer, and keep the value."""

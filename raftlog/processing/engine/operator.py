@@ -12,7 +12,7 @@ from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidRecord, RecordTooLarge
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.stored_state.layout import NEW_FORMAT, address_of, is_watermark, timer_of, value_of
+from raftlog.processing.stored_state.layout import SLOTS_FORMAT, address_of, is_watermark, timer_of, value_of
 from raftlog.processing.stored_state.store import Store
 from raftlog.record.fields import Field
 from raftlog.record.types import Record
@@ -148,10 +148,8 @@ class Operator(ABC):
     one call for each record and timer, and stops before anything unusual, which then gets such a call.
     """
 
-    needs_new_format = False
-    """Whether the operator cannot run before ``raftlog upgrade``. Only the new format has slots."""
-    newest_format = NEW_FORMAT
-    """The format that the operator writes once the cluster's feature level allows it."""
+    newest_format = SLOTS_FORMAT
+    """The format that the operator writes."""
     is_ordered = False
     """Whether the operator uses :meth:`Scope.slots`."""
     output_delay_ms = 0
@@ -169,7 +167,7 @@ class Operator(ABC):
     has_window_serde: bool | None = None
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
     converts_main_entries = False
-    """Whether :meth:`convert` must be called for a key with a main entry, once the format is the new one."""
+    """Whether :meth:`convert` must be called for a key with a main entry (format 1)."""
     table_input: int | None = None
     """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
     operator implements :meth:`delete_row` (see ``table_rebuild``).
@@ -221,8 +219,8 @@ class Operator(ABC):
         """Return an empty cache for this thread's next calls, if the operator needs one."""
         return None
 
-    def slowness(self, version: int) -> str | None:
-        """Return a warning if the operator is avoidably slow in a partition with this format."""
+    def slowness(self) -> str | None:
+        """Return a warning if the operator is avoidably slow."""
         return None
 
     def check(self, work: Work) -> None:  # noqa: B027  most operators accept all settings

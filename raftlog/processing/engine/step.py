@@ -36,8 +36,7 @@ from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.failures.evidence import Code, Success
 from raftlog.processing.item import Item
-from raftlog.processing.stored_state.layout import KEY_PREFIX, NEW_FORMAT, forwarded_in, is_watermark
-from raftlog.processing.stored_state.values import NeedsNewFormat
+from raftlog.processing.stored_state.layout import KEY_PREFIX, forwarded_in, is_watermark
 from raftlog.record.pipeline_layout import late_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
@@ -114,8 +113,8 @@ class Step:
         """How many more records and timers fit in this step."""
         self._permits = 0
         """How many calls may succeed in the current run."""
-        # This says whether keys in the current partition must be converted from the old state format.
-        self._converts_old_format = False
+        # A key whose state is still in format 1 must be converted before its call.
+        self._converts_old_format = call.operator.converts_main_entries
         self._current_partition_items: list[Item[Record]]
         """The items of the partition that is being processed."""
         self._call_in_partition: Callable[..., Effect]
@@ -135,9 +134,6 @@ class Step:
         """Make calls until the step is complete, a call fails, or ``permits`` calls have succeeded.
 
         ``permits`` is what the rate limit allows. A later run continues where this one has ended.
-
-        Raises:
-            NeedsUpgrade: a call has stored a value that the old format cannot hold.
         """
         self.watch = watch
         self._permits = permits
@@ -205,10 +201,8 @@ class Step:
         verdicts = self._verdicts
 
         part.note_clock(call.now_ms)
-        call.warn_if_slow(part)
+        call.warn_if_slow()
         self._current_partition_items = self.items[part]
-        # A key whose state is still in the old format must be converted before its call.
-        self._converts_old_format = operator.converts_main_entries and part.version >= NEW_FORMAT
         self._call_in_partition = partial(call.call, part)
 
         # The shortcut for runs of records is not used while retried dead letters are waiting.
@@ -428,7 +422,7 @@ class Step:
 
         # Here the record sees the earlier watermark, and advances it only after its call.
         key = item.record.key or b""
-        # The key's state is still in the old format.
+        # The key's state is still in format 1.
         if self._converts_old_format and KEY_PREFIX + key in part.store.entries:
             self._convert_to_new_format(part, key)
         # Move the large parts of the key's entries into the operator's cache, so that they are not decoded
@@ -530,7 +524,7 @@ class Step:
     def _fire(self, part: PartitionState, at: int, address: bytes) -> Item[Record] | None:
         """Fire the timer of the state entry at ``address``, and return an item with its outputs.
 
-        Return None if the key's state had to be converted to the new format first, which replaces the timer.
+        Return None if the key's state had to be converted from format 1 first, which replaces the timer.
         """
         timer = self.call.timer_record(part, at, address)
         if self._converts_old_format and self._convert_to_new_format(part, timer.key or b""):
@@ -612,8 +606,6 @@ class Step:
                 self._dead_letter(item, error)
                 return
             if type(effect) is Raised:
-                if isinstance(effect.error, NeedsNewFormat):
-                    raise effect.error.error from None
                 # A record with an invalid field is certainly at fault if a later record has valid fields.
                 if self._dead_letter_if_later_record_is_valid(part, item, effect):
                     return
@@ -652,7 +644,7 @@ class Step:
             store.put(address, entry)
 
     def _convert_to_new_format(self, part: PartitionState, key: bytes) -> bool:
-        """Bring a key to the new format, and return whether that was necessary."""
+        """Convert a key's state from format 1, and return whether that was necessary."""
         if KEY_PREFIX + key not in part.store.entries:
             return False
         self._apply(part, key, self.call.converted(part, key))

@@ -93,7 +93,7 @@ class InputClock:
     def restore(self, saved: InputProgress) -> None:
         """Return to a committed state. Call this before any other method."""
         self.watermark = saved.watermark
-        # Release 1.1 does not store ``newest``. If it is missing, use the watermark instead, unless a drain
+        # State of release 1.1 lacks ``newest``. If it is missing, use the watermark instead, unless a drain
         # has set that to FOREVER. If it is stored, keep it even if idleness has moved the watermark further,
         # or silence would close one more window after each restart.
         self.newest = saved.watermark if saved.newest == NEVER and saved.watermark < FOREVER else saved.newest

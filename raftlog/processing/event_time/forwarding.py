@@ -1,8 +1,8 @@
 """Decides when a stage sends its watermarks to the next stage, and what it sends. This module does no I/O.
 
 Every partition of the next stage receives and stores what is sent. With one entry for each partition, that
-would cost the square of their number. From ``SUMMARY_LEVEL`` on, a worker therefore sends one *summary* for
-all its partitions, which lets the next stage advance exactly as far as the separate entries would.
+would cost the square of their number. A worker therefore sends one *summary* for all its partitions, which
+lets the next stage advance exactly as far as the separate entries would.
 """
 
 from __future__ import annotations
@@ -15,7 +15,6 @@ from raftlog.processing.event_time.clock import highest
 from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.stored_state.layout import Forwarded, Summary
-from raftlog.record.feature_levels import SUMMARY_LEVEL
 from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
@@ -52,7 +51,7 @@ class Forwarder:
         self._summarised: set[int] = set()
         """The partitions for which the last committed summary stands."""
 
-    def unsent(self, partitions: int, feature_level: int) -> dict[PartitionState, Promise]:
+    def unsent(self, partitions: int) -> dict[PartitionState, Promise]:
         """Return the promises to send, if anything has changed since the last ones were sent. The stage has
         this many partitions in total.
         """
@@ -60,15 +59,13 @@ class Forwarder:
             return {}
 
         promises = {part: part.promise() for part in self._parts.values()}
-        changed = {part: promise for part, promise in promises.items() if promise != part.forwarded}
         if may_rest(self._work, promises, partitions) and _have_one_watermark(promises):
             return {}
-        if feature_level < SUMMARY_LEVEL:
-            return changed
+        has_changed = any(promise != part.forwarded for part, promise in promises.items())
         # The last summary may have the low watermark of a partition that has since moved to another worker.
         # Unless it is replaced, the next stage keeps that watermark for the partitions that have stayed.
         has_assignment_changed = self._summarised != self._parts.keys()
-        return promises if changed or has_assignment_changed else {}
+        return promises if has_changed or has_assignment_changed else {}
 
     def is_due(self, promises: Mapping[PartitionState, Promise], now: float) -> bool:
         """Return whether the next transaction should send these promises."""
@@ -92,9 +89,7 @@ class Forwarder:
                 return True
         return False
 
-    def message(
-        self, promises: Mapping[PartitionState, Promise], partitions: int, feature_level: int
-    ) -> Forwarded:
+    def message(self, promises: Mapping[PartitionState, Promise], partitions: int) -> Forwarded:
         """Return the watermark message that sends these promises to the next stage.
 
         A *promise* is the time before which a partition will have no more outputs, and whether the partition
@@ -102,7 +97,7 @@ class Forwarder:
         """
         entries = {part.index: promise for part, promise in promises.items()}
         summaries = {}
-        if feature_level >= SUMMARY_LEVEL and len(entries) > 1:
+        if len(entries) > 1:
             # To keep the message small, send one entry with the lowest values of all these partitions. The
             # entry is listed under the index of the slowest one, and its *summary* says which partitions it
             # stands for.

@@ -88,8 +88,8 @@ class Mirrors:
         try:
             notes = await fetch_notes(self._cluster, topic)
         except PermissionDenied as error:
-            # Brokers of release 1.3 deny this request even if the topic has no mirror. Therefore, warn only
-            # if a mirrored record has actually been seen in the topic.
+            # An ACL that denies access to all groups rejects this request even if the topic has no mirror.
+            # Therefore, warn only if a mirrored record has actually been seen in the topic.
             notes = None
             if name in self._topics_with_mirrored_records:
                 self._denied_until[name] = now + _DENIED_PAUSE_S

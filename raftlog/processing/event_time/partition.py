@@ -15,7 +15,7 @@ from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBou
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.stored_state.layout import (
     CONVERTED_FORMAT,
-    NEW_FORMAT,
+    SLOTS_FORMAT,
     Forwarded,
     InputProgress,
     Progress,
@@ -161,10 +161,10 @@ class PartitionState:
 
     @classmethod
     def empty(cls, index: int, work: Work, operator: OperatorTraits) -> PartitionState:
-        """Return a partition in the new format that has had no records."""
+        """Return a partition that has had no records."""
         inputs = {name: InputProgress("", 0) for name in work.source}
         saved = Progress(
-            version=NEW_FORMAT,
+            version=SLOTS_FORMAT,
             partitions=index + 1,
             watermark=NEVER,
             inputs=inputs,

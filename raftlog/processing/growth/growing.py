@@ -23,7 +23,6 @@ from raftlog.errors import (
     ConfigError,
     DeliveryFailed,
     GroupNotEmpty,
-    NeedsUpgrade,
     ProducerFenced,
     TransactionAborted,
 )
@@ -32,7 +31,6 @@ from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe
 from raftlog.processing.growth.mover import Mover, Stopped
 from raftlog.processing.stateful_stage.topic import STATE_CONFIG, sources_of_state
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
-from raftlog.record.feature_levels import GROWTH_LEVEL
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.pipeline_layout import pipeline_of, stage_of, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -49,7 +47,7 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
     A *move* adds partitions to the stage's topics, and transfers its state and its waiting records to them.
 
     Raises:
-        ConfigError, NeedsUpgrade: The stage cannot grow.
+        ConfigError: The stage cannot grow.
     """
     counts = {name: len(topics[name].partitions) for name in stage.source if name in topics}
     # A missing internal topic will get the size of the state topic, or else exactly the wanted size.
@@ -73,7 +71,6 @@ async def needed_move(cluster: ClusterClient, stage: Stage, topics: Mapping[str,
             hint=f"stop all workers and run {rewind}; {REPLAY_EFFECTS}",
         )
 
-    await _require_growth_level(cluster, problem, former)
     return Move(stage.group, former, stage.grown(former))
 
 
@@ -88,19 +85,6 @@ def _check_all_internal(counts: Mapping[str, int], pipeline: str, *, problem: st
             f"{counts[plain[0]]} partitions",
             hint=f'regroup that topic too: pass raftlog.regroup("{plain[0]}") in its place. If the group '
             f"has built state from that topic, also stop all workers and run {rewind}; {REPLAY_EFFECTS}",
-        )
-
-
-async def _require_growth_level(cluster: ClusterClient, problem: str, former: int) -> None:
-    """Raise NeedsUpgrade, beginning with ``problem``, if the cluster is too old for stages to grow."""
-    level = (await cluster.metadata([], timeout=CALL_TIMEOUT_S)).feature_level
-    if level < GROWTH_LEVEL:
-        raise NeedsUpgrade(
-            f"{problem} yet: growing from {former} needs feature level {GROWTH_LEVEL}, and the cluster "
-            f"runs at {level}",
-            hint=f"run {shell_command('raftlog upgrade', cluster=cluster.name)}",
-            level=level,
-            needed=GROWTH_LEVEL,
         )
 
 

@@ -193,7 +193,7 @@ async def preview_pipeline(cluster: ClusterClient, stages: Sequence[PlannedStage
     Return the warnings to show to the user who is deploying it.
 
     Raises:
-        ConfigError, NeedsUpgrade, StateMismatch, UnknownTopic: a worker would stop with this error.
+        ConfigError, StateMismatch, UnknownTopic: a worker would stop with this error.
     """
     reshaper = _Reshaper(cluster, stages[-1].work)
     # The stored stages need a check only if this version has a ``regroup``, or an earlier one may have had
@@ -379,7 +379,7 @@ class _Reshaper:
             raise GroupNotEmpty(f"group {busy[0]!r} still has workers of the former program", members=[])
 
     async def preview_growth(self, survey: _Survey) -> list[str]:
-        """Return a notice for each stage that will grow. Raise ConfigError or NeedsUpgrade if one cannot."""
+        """Return a notice for each stage that will grow. Raise ConfigError if one cannot."""
         stages = [stage for stage in self._stages if stage.group not in survey.growing_stages]
         moves = [await needed_move(self._cluster, stage, survey.topics) for stage in stages]
         return [

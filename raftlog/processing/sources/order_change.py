@@ -32,8 +32,6 @@ from raftlog.client.work.work import Work
 from raftlog.errors import (
     ConfigError,
     GroupNotEmpty,
-    IncompatibleVersion,
-    NeedsUpgrade,
     PermissionDenied,
     RaftlogError,
 )
@@ -126,10 +124,7 @@ class OrderGuard:
         return any(first.topic in member.topics for row in response.groups for member in row.members)
 
     async def _queue_row(self, view: PartitionView) -> QueueRow | None:
-        try:
-            return await QueuePartition(self._cluster, view, self._group).status()
-        except IncompatibleVersion, NeedsUpgrade:  # these brokers have no queues
-            return None
+        return await QueuePartition(self._cluster, view, self._group).status()
 
     async def _committed(self, views: Sequence[PartitionView]) -> dict[int, int]:
         places = [(view.topic, view.index) for view in views]

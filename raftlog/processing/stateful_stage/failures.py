@@ -23,7 +23,6 @@ from raftlog.processing.engine.verdicts import Verdicts, call_id
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.failures.evidence import Code, Success
 from raftlog.processing.item import Item
-from raftlog.processing.stored_state.values import NeedsNewFormat
 from raftlog.processing.trials import Trials
 from raftlog.record.types import Record
 from raftlog.stateful import NEVER
@@ -164,7 +163,4 @@ class StateFailures:
             if scene is not None:
                 scene.event_time = at
 
-        try:
-            return call.call(part, record, at)
-        except NeedsNewFormat:  # the step stops the worker when it makes this call
-            raise Inconclusive from None
+        return call.call(part, record, at)

@@ -218,8 +218,6 @@ class StateSource:
         self._owned.load_assigned()
 
         for part in parts:
-            # After an upgrade of the cluster, the partitions switch to the newer state format.
-            part.version = max(part.version, self._state_topic.version)
             if part.fatal_record is not None:
                 raise self._error_for_fatal_record(part, part.fatal_record)
 
@@ -411,9 +409,7 @@ class StateSource:
 
         self._watermarks_to_send = None
         if promises:
-            self._watermarks_to_send = self._forwarder.message(
-                promises, self._state_topic.partitions, self._state_topic.feature_level
-            )
+            self._watermarks_to_send = self._forwarder.message(promises, self._state_topic.partitions)
         self._commit = Commit(self._owned.positions(), affected, promises)
         self._budget.note_writing()
         return items
@@ -454,7 +450,7 @@ class StateSource:
 
     def _promises_to_send(self, *, has_items: bool, now: float) -> dict[PartitionState, Promise]:
         """Return the watermarks that this transaction forwards to the next stage, if any."""
-        promises = self._forwarder.unsent(self._state_topic.partitions, self._state_topic.feature_level)
+        promises = self._forwarder.unsent(self._state_topic.partitions)
         is_cheap = bool(promises) and has_items and self._forwards_with_records()
         is_awaited = is_cheap and self._forwarder.may_close_window(promises)
         if self._calls.is_winding_down or is_awaited or self._forwarder.is_due(promises, now):
@@ -532,7 +528,7 @@ class StateSource:
         parts = self._parts.values()
         if self._step is not None or self._uncommitted_items or not self._owned.may_end():
             return False
-        if self._forwarder.unsent(self._state_topic.partitions, self._state_topic.feature_level):
+        if self._forwarder.unsent(self._state_topic.partitions):
             return False
         if not all(map(_is_finished, parts)):
             return False

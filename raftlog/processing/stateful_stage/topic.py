@@ -36,8 +36,6 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.advice import Advice
 from raftlog.processing.stored_state.layout import (
     KEY_PREFIX,
-    NEW_FORMAT,
-    OLD_FORMAT,
     PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
     InputProgress,
@@ -46,15 +44,13 @@ from raftlog.processing.stored_state.layout import (
 )
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.processing.stored_state.store import Store
-from raftlog.processing.stored_state.values import NeedsNewFormat
 from raftlog.processing.windows.aggregate_change import AggregateChange, window_in
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.feature_levels import NEW_FORMAT_LEVEL, PANES_LEVEL
 from raftlog.record.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
-from raftlog.util.commands import for_cluster, shell_command
+from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
@@ -80,9 +76,6 @@ class StateTopic:
         self.name: Final = state_topic_of(work.group)
         self.advice: Final = Advice(work, self.name, cluster.name)
         self.sources: list[TopicView] = []
-        self.version = OLD_FORMAT
-        """The format that the cluster's feature level allows."""
-        self.feature_level = 0
         self._cluster = cluster
         self._work = work
         self.operator: Final = operator
@@ -112,11 +105,10 @@ class StateTopic:
         Raises:
             ConfigError: the sources of a join have different numbers of partitions.
             StateMismatch: the existing state topic does not fit.
-            NeedsUpgrade: the operator needs the new format, and the cluster's feature level is too low.
         """
         cluster = self._cluster
         work = self._work
-        await self._check_feature_level()
+        await self.refresh()
         self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in work.source]
         self._check_sources()
 
@@ -126,11 +118,6 @@ class StateTopic:
             await self._create(late_topic_of(work.pipeline), {"max_message_bytes": bytes_max})
         await self._open_view()
         await self.check()
-
-    async def _check_feature_level(self) -> None:
-        await self.refresh()
-        if self.operator.needs_new_format and self.version < NEW_FORMAT:
-            raise for_cluster(NeedsNewFormat(self._identity).error, self._cluster.name)
 
     async def _open_view(self) -> None:
         self._view = await self._cluster.topic(self.name, timeout=LOOKUP_TIMEOUT_S)
@@ -156,11 +143,11 @@ class StateTopic:
             is_moving: Whether the stage is growing, so that its topics may have different sizes for now.
 
         Raises:
-            ConfigError, NeedsUpgrade, StateMismatch: as in :meth:`open` and :meth:`load`.
+            ConfigError, StateMismatch: as in :meth:`open` and :meth:`load`.
         """
         cluster = self._cluster
         work = self._work
-        await self._check_feature_level()
+        await self.refresh()
         # Skip sources that do not exist yet, such as the internal topic of a stage that the new version adds.
         names = [name for name in work.source if await exists(cluster, name)]
         self.sources = [await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S) for name in names]
@@ -207,15 +194,12 @@ class StateTopic:
         return {topic: name for topic, name in self._work.key_functions if topic in keyed}
 
     async def refresh(self) -> None:
-        """Update the cached metadata of the topics, and the format that may be written."""
+        """Update the cached metadata of the topics."""
         watch = asyncio.create_task(self._ask_others_while_overdue())
         try:
-            response = await self._cluster.metadata([*self._work.source, self.name], timeout=LOOKUP_TIMEOUT_S)
+            await self._cluster.metadata([*self._work.source, self.name], timeout=LOOKUP_TIMEOUT_S)
         finally:
             watch.cancel()
-        self.feature_level = max(self.feature_level, response.feature_level)
-        if response.feature_level >= NEW_FORMAT_LEVEL:
-            self.version = self.operator.newest_format if self.feature_level >= PANES_LEVEL else NEW_FORMAT
 
     async def _ask_others_while_overdue(self) -> None:
         """Keep asking other brokers for the source topics' leaders, while a metadata request is unanswered.
@@ -311,7 +295,7 @@ class StateTopic:
         self._remember_previous_version(saved, stored, identity, has_record=has_progress)
 
         state = PartitionState(index, self._work, self.operator, store=store, saved=saved)
-        state.version = max(stored.version, self.version)
+        state.version = max(stored.version, self.operator.newest_format)
         state.is_converted_in_memory = is_converted
         # The next transaction must write the partition if the progress in the state topic is out of date, if
         # the group has no offset for one of the inputs, or if the progress is wrong about whether a drain has
@@ -579,7 +563,7 @@ class StateTopic:
 
     def _decode_progress(self, data: bytes | None) -> Progress:
         if data is None:
-            return Progress(self.version, self.partitions, NEVER, {})
+            return Progress(self.operator.newest_format, self.partitions, NEVER, {})
         try:
             self._check_version(msgspec.json.decode(data, type=_Versioned).version)
             progress = msgspec.json.decode(data, type=Progress)
@@ -762,7 +746,7 @@ async def read_batches(
 
 
 def _guess_event_time(stored: Progress, store: Store, written_ms: int, work: Work) -> bool | None:
-    """Return whether the timers of release 1.1, which does not record it, follow event time, or None."""
+    """Return whether the timers of release 1.1, which did not record it, follow event time, or None."""
     if store.first_timer(FOREVER) is None:
         return None
     if all(progress.watermark == NEVER and progress.upstream is None for progress in stored.inputs.values()):

@@ -20,22 +20,16 @@ from raftlog.stateful import FOREVER, NEVER
 
 _Value = TypeVar("_Value")
 
-OLD_FORMAT: Final = 1
-"""The format of release 1.1, which workers keep writing until ``raftlog upgrade``."""
-NEW_FORMAT: Final = 2
+SLOTS_FORMAT: Final = 2
+"""The lowest format version that workers write. Format 1, which release 1.1 wrote, has only main entries."""
 CONVERTED_FORMAT: Final = 3
-"""The format version of state whose aggregates have been changed. Release 1.3 rejects it, because it cannot
-handle an aggregate that was added to an open window.
-"""
+"""The format version of state whose aggregates have been changed, so that an open window may lack one."""
 PANES_AND_GROWTH_FORMAT: Final = 4
-"""The format version of state that needs feature level 11. Release 1.4 rejects it instead of misreading it.
-"""
+"""The format version of state that may have panes, or that has been moved to more partitions."""
 
 KEY_PREFIX: Final = b"k"
 SLOT_PREFIX: Final = KEY_PREFIX + b"\xff\x00slot\xfe"
-"""This begins with KEY_PREFIX so that release 1.1 reads on to the progress record, and reports its version.
-For any other prefix, that release would advise deleting the state.
-"""
+"""The start of the address of every entry other than a main entry."""
 MAIN: Final = b""
 """The slot of a key's main entry."""
 WATERMARK_HEADER: Final = "raftlog.watermark"
@@ -65,17 +59,15 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
     ended: list[int] = []
     """The partitions that a run with ``until="end"`` has finished."""
     source: str | None = None
-    """The sources of the upstream stage, for messages. Release 1.1 does not write this field."""
+    """The sources of the upstream stage, for messages. Records of release 1.1 lack this field."""
     group: str | None = None
-    """The group of the upstream stage. Release 1.2 does not write this field."""
+    """The group of the upstream stage. Records from before release 1.3 lack this field."""
     former_group: str | None = None
     """The upstream group that sent watermarks before the current one did. It is set only in stored progress
     records.
     """
     checked: dict[int, int] = {}
-    """For each idle partition of the upstream stage, when its inputs were last found empty. Release 1.3 does
-    not write this field.
-    """
+    """For each idle partition of the upstream stage, when its inputs were last found empty."""
     idle_after_ms: int = 0
     """The longest ``idle`` setting among the upstream stages. A stalled watermark is not reported until this
     time has passed.
@@ -83,7 +75,7 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
     summaries: dict[int, Summary] = {}
     """The entries that stand for several partitions. Each is listed, here and above, under one of them."""
     topic_id: str | None = None
-    """The id of the upstream stage's first source. Release 1.5 does not write this field."""
+    """The id of the upstream stage's first source. Records from before release 1.6 lack this field."""
 
     def mask_of(self, index: int) -> int:
         """Return the partitions for which an entry stands, as a bit mask."""
@@ -183,7 +175,7 @@ class InputProgress(msgspec.Struct):
     load_until: int = 0
     """While a join's table is being loaded, the end offset that it had when loading began. Otherwise 0."""
     position: int | msgspec.UnsetType = msgspec.UNSET
-    """The event time that a replay has reached (see ``event_time.replay``). Release 1.6 drops this field."""
+    """The event time that a replay has reached (see ``event_time.replay``)."""
 
 
 class Owner(msgspec.Struct, frozen=True):
@@ -210,7 +202,7 @@ class Growth(msgspec.Struct, frozen=True):
 class Progress(msgspec.Struct):
     """The record that every transaction writes last to each partition that it affects.
 
-    Release 1.1 ignores the fields that have defaults here, and drops them when it writes the record.
+    Records that earlier releases wrote may lack the fields that have defaults here.
     """
 
     version: int
@@ -245,11 +237,10 @@ class Progress(msgspec.Struct):
     ``expectations``.
     """
     late: LateRecords | msgspec.UnsetType = msgspec.UNSET
-    """The partition's late records, if it has had any. Release 1.4 ignores and drops this field."""
+    """The partition's late records, if it has had any."""
     growth: Growth | msgspec.UnsetType = msgspec.UNSET
     partitioner: str | msgspec.UnsetType = msgspec.UNSET
-    """For state behind a ``regroup``, the partitioner that has placed its keys. Release 1.5 drops this field.
-    """
+    """For state behind a ``regroup``, the partitioner that has placed its keys."""
     has_backlog: bool | msgspec.UnsetType = msgspec.UNSET
     """Set while the partitions of other workers may have to wait for this one. See ``stateful_stage``."""
 

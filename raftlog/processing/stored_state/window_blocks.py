@@ -1,8 +1,8 @@
 """Stores the open windows of a key. A *block* is an entry with some of them, in the order of their ends.
 
-In the old format, the main entry is the key's only block, and holds a list of [start, end, aggregate]. In the
-new format, a block in a slot has the windows whose ends are close together, which is one window unless they
-hop. Its value is ``start,end,start,end;`` followed by the list of aggregates.
+A block in a slot has the windows whose ends are close together, which is one window unless they hop. Its
+value is ``start,end,start,end;`` followed by the list of aggregates. In format 1, the main entry is the key's
+only block, and holds a list of [start, end, aggregate]. It is spread over slots when the key is next used.
 
 Lists are encoded by ``values`` if the window has the default serde. Otherwise they are MessagePack, and each
 aggregate in them is the output of the window's serde.
@@ -26,7 +26,6 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.processing.stored_state import values
-from raftlog.processing.stored_state.layout import NEW_FORMAT
 
 Bounds: TypeAlias = tuple[int, int]
 """The start and the end of a window."""
@@ -200,19 +199,19 @@ class BlockCodec:
             return aggregate
         return fixed_bytes(self._serde.serialize(aggregate))
 
-    def encode_list(self, items: list[Any], version: int = NEW_FORMAT) -> bytes:
+    def encode_list(self, items: list[Any]) -> bytes:
         """Encode rows or stored aggregates."""
-        return values.encode(items, version) if self.is_default else msgspec.msgpack.encode(items)
+        return values.encode(items) if self.is_default else msgspec.msgpack.encode(items)
 
     def decode_list(self, data: bytes) -> list[Any]:
         """Decode rows or stored aggregates."""
         items: list[Any] = values.decode(data) if self.is_default else msgspec.msgpack.decode(data)
         return items
 
-    def encode(self, slot: bytes, rows: Rows, version: int) -> bytes:
+    def encode(self, slot: bytes, rows: Rows) -> bytes:
         """Encode a block."""
         if not slot:
-            return self.encode_list(rows, version)
+            return self.encode_list(rows)
         return _header_of(map(_bounds_of_row, rows)) + self.encode_list([row[2] for row in rows])
 
     def decode(self, slot: bytes, data: bytes | None) -> Rows:

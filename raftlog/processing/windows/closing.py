@@ -53,7 +53,7 @@ def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> 
     def close(addresses: list[bytes], entries: list[bytes]) -> OutputRun | None:
         """Return the outputs for these entries, or None if any of them needs the general path."""
         # The *general path* is the operator's ``on_timer``, which closes one window at a time. It is needed
-        # for an entry without SLOT_PREFIX, which has an earlier release's format. The addresses are sorted,
+        # for an entry without SLOT_PREFIX, which is in format 1. The addresses are sorted,
         # so checking the first and the last is enough.
         if not (addresses[0].startswith(SLOT_PREFIX) and addresses[-1].startswith(SLOT_PREFIX)):
             return None
@@ -113,7 +113,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
 
         at, address = due
         key, slot = split_address(address)
-        # Only the general path can convert a main entry, which has an earlier release's format, or close a
+        # Only the general path can convert a main entry, which is in format 1, or close a
         # hopping window whose result must be merged from several entries.
         if slot == MAIN or not window._closes_alone(store, key, slot):
             break

@@ -16,7 +16,7 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
 from raftlog.processing.stored_state import values
-from raftlog.processing.stored_state.layout import KEY_PREFIX, NEW_FORMAT, SLOT_PREFIX, is_watermark
+from raftlog.processing.stored_state.layout import KEY_PREFIX, SLOT_PREFIX, is_watermark
 from raftlog.processing.windows.closing import keep_early_results
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER
@@ -80,7 +80,7 @@ def update_each(
         # No timer is due, so a window that still has an entry is open.
         old_entry = entries.get(address)
         if old_entry is None:
-            # The record may be late, or its key's state may be in an earlier release's format.
+            # The record may be late, or its key's state may be in format 1.
             if end <= part.watermark or KEY_PREFIX + record.key in entries:
                 break
             aggregate = window._new_aggregate()
@@ -115,9 +115,6 @@ def update_each(
 
 
 def _allows_shortcut(window: FixedWindows, part: PartitionState) -> bool:
-    """Return whether there is a single input, state in the new format with the default serde, and no early
-    result for each record.
-    """
+    """Return whether there is a single input, the default serde, and no early result for each record."""
     has_result_per_record = window._early is True
-    has_plain_state = window._is_json and part.version >= NEW_FORMAT
-    return has_plain_state and not has_result_per_record and len(part.inputs) <= 1
+    return window._is_json and not has_result_per_record and len(part.inputs) <= 1

@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 from raftlog.client.admin.groups import GroupAdmin
-from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
@@ -109,12 +108,6 @@ def _useful_workers_max(work: Work, partition_counts: list[int]) -> int:
     grown_counts = [stage.grown(count) for count in partition_counts]  # it may not have grown yet
     # A join keeps the partitions of its sources together.
     return grown_counts[0] if work.config.is_stateful else sum(grown_counts)
-
-
-async def renew_offsets(cluster: ClusterClient, group: str, backlog: Backlog) -> None:
-    """Keep the offsets of a pool without workers from expiring. Below feature level 9, commit them again."""
-    if not await keep_offsets(cluster, group):
-        await GroupAdmin(cluster).commit_offsets(group, backlog.offsets)
 
 
 class Meter:

@@ -21,8 +21,7 @@ from msgspec.structs import replace
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import IncompatibleVersion, PermissionDenied, ProcessingFailed, RaftlogError
-from raftlog.net.connection import RpcConnection
+from raftlog.errors import PermissionDenied, ProcessingFailed, RaftlogError
 from raftlog.net.rpc_processors import ReportWorkerRequest
 from raftlog.processing.calling.call_watch import CallTotals
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
@@ -117,8 +116,6 @@ class _Reporter:
 
         self._reports_in_flight: dict[int, asyncio.Task[None]] = {}
         """The latest report to each broker, which may still be in flight."""
-        self._connections_to_older_brokers: dict[int, RpcConnection] = {}
-        """The connections to brokers of an older release. An upgraded broker gets a new connection."""
         self._paused_until: dict[int, float] = {}
         self._task = cluster.spawn(self._run())
 
@@ -238,8 +235,7 @@ class _Reporter:
     async def _send(self, broker_id: int, report: WorkerReport) -> None:
         """Send a report to one broker, and ignore any failure.
 
-        A broker that has denied a report gets none for a while, because each denial is audited. A broker of
-        an older release gets none until it has a new connection, as after its upgrade.
+        A broker that has denied a report gets none for a while, because each denial is audited.
         """
         clock = asyncio.get_running_loop().time
         work = self._work
@@ -252,12 +248,8 @@ class _Reporter:
 
         with suppress(RaftlogError):  # the next report follows within seconds
             connection = await self._cluster.connections.to(broker_id)
-            if self._connections_to_older_brokers.get(broker_id) is connection:
-                return
             try:
                 await connection.call(request, timeout=REPORT_INTERVAL_S)
-            except IncompatibleVersion:
-                self._connections_to_older_brokers[broker_id] = connection
             except PermissionDenied:
                 self._paused_until[broker_id] = clock() + _DENIED_PAUSE_S
 

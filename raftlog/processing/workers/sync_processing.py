@@ -100,8 +100,6 @@ class ThreadProcessing(Processing):
         """Return a consistent snapshot of the worker's progress, for its supervisor."""
 
         async def snapshot() -> Report:
-            # The supervisor may run an older release, which ignores unknown fields of the counters, but could
-            # not unpickle a Findings or a longer Report.
             stats = replace(self._loop.stats, findings=tuple(self._loop.findings()))
             return Report(stats, self._loop.busy_s(), self._run.done())
 

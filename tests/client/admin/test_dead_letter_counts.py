@@ -7,8 +7,6 @@ from waiting import until
 
 import raftlog
 from raftlog.broker.hosting import dead_letter_counts
-from raftlog.client.admin.descriptions import ClusterDescription
-from raftlog.client.admin.health import judge
 from raftlog.client.admin.queues import _describe
 from raftlog.net.rpc_queues import QueueRow
 from raftlog.testing.local_cluster import LocalCluster
@@ -77,16 +75,8 @@ def test_count_includes_unread_dead_letters_but_not_those_revived_by_a_group(mon
 @pytest.mark.parametrize(
     ("partitions", "counts", "expected"),
     [(-1, {}, None), (0, {}, 0), (2, {0: 3}, None), (2, {0: 3, 1: 4}, 7)],
-    ids=["older release", "no topic", "a leader is silent", "all answer"],
+    ids=["not reported", "no topic", "a leader is silent", "all answer"],
 )
 def test_an_unknown_count_is_not_zero(partitions, counts, expected):
     row = QueueRow(b"t", 0, "workers", 0, 0, 0, 0, 0, 0, -1, {}, True, dead_partitions=partitions)
     assert _describe("videos", "workers", [row], counts).dead == expected
-
-
-def test_health_names_one_of_several_queues_and_counts_a_topic_once():
-    row = QueueRow(b"t", 0, "workers", 0, 0, 0, 0, 0, 0, -1, {}, True, dead_partitions=1)
-    queues = [_describe(*name, [row], {0: 1}) for name in (("a", "x"), ("a", "y"), ("b", "x"))]
-    found = judge(ClusterDescription("default", "id", []), [], queues=queues)
-    assert found.summary.startswith("queue a has 1 dead letter: ")
-    assert found.summary.endswith("; 1 more problem")

@@ -65,7 +65,7 @@ def kinds(health: Health) -> list[str]:
 def test_healthy_cluster_has_no_problems() -> None:
     health = judge(cluster(), [topic()], [group(10)])
     assert (health.state, str(health)) == ("well", "all is well")
-    old = msgspec.structs.replace(cluster(), metadata=None)  # older brokers do not report it
+    old = msgspec.structs.replace(cluster(), metadata=None)  # no broker has described it
     assert judge(old, []).state == "well"
 
 

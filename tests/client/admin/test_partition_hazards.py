@@ -58,7 +58,7 @@ def test_a_copy_of_a_compacted_topic_has_no_old_values(world):
 def test_the_source_of_a_pipeline_with_state_does_not_grow(world):
     world.add("aab")
     world.count()
-    # Delete the group, as release 1.1 did when its offsets expired. The pipeline's state topic remains, so
+    # Delete the group, as if its offsets had expired. The pipeline's state topic remains, so
     # adding partitions to the source must still be rejected.
     world.ask(lambda log: log.delete_group("g"))
     with pytest.raises(ConfigError, match=r"pipeline with state.*'g\.state'"):

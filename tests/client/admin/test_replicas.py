@@ -6,17 +6,14 @@ from __future__ import annotations
 
 import asyncio
 
-import msgspec
 import pytest
 from rich.console import Console
 
 from raftlog.cli.status import replicas_table
 from raftlog.client.admin.health import CONTROLLER_SILENT_MAX_S, judge
 from raftlog.client.admin.readiness import why_not_ready
-from raftlog.client.admin.replicas import describe_replicas
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.net.rpc import BrokerStatusRequest
 from raftlog.net.rpc_cluster import ReportRequest
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
@@ -131,17 +128,6 @@ def test_a_follower_that_waits_for_its_snapshot_says_so(world):
     found = replica_on(world, follower)
     assert (found.state, found.lag) == ("catching up", 16)
     assert "queued behind other snapshots" in found.reason
-
-
-def test_leader_of_an_older_release_reports_lag_without_a_reason(world):
-    follower, leader = follower_of(world), world.leader()
-    world.isolate(follower)
-    write(world, 2)
-    wait(world, 3)
-    statuses = {each: world.call(world.dial(each), BrokerStatusRequest([TOPIC]))[0] for each in range(3)}
-    rows = {each: msgspec.structs.replace(said.replicas[0], followers=()) for each, said in statuses.items()}
-    (found,) = [each for each in describe_replicas([0, 1, 2], leader, rows, statuses) if not each.is_well]
-    assert (found.broker, found.lag, found.lag_entries) == (follower, 4, None)
 
 
 def test_health_notices_a_controller_that_has_stopped_polling(world):

@@ -188,7 +188,6 @@ def test_a_refused_commit_does_not_end_the_program(
     "settings",
     [
         {"auto_commit": True},
-        {"auto_commit": True, "enable_auto_commit": True, "group": "g"},
         {"auto_commit": True, "semantics": "at-most-once", "group": "g"},
         {"auto_commit": True, "semantics": "exactly-once", "group": "g"},
     ],
@@ -216,10 +215,14 @@ def test_kafkas_dotted_name_commits_after_processing(world: GroupWorld, value: o
     assert committed_before_processing(world, {"enable.auto.commit": value}) == (0, 10)
 
 
-def test_the_name_with_underscores_commits_before_processing_and_warns(world: GroupWorld) -> None:
-    with pytest.warns(FutureWarning, match="auto_commit=True to .* or semantics='at-most-once'") as caught:
-        assert committed_before_processing(world, {"enable_auto_commit": True}) == (10, 10)
-    assert [each.filename for each in caught] == [__file__]
+@pytest.mark.parametrize("value", [True, False])
+def test_the_name_with_underscores_is_rejected_because_it_could_mean_either(value: bool) -> None:
+    with pytest.raises(ConfigError, match=r"auto_commit=True to .* or semantics='at-most-once'"):
+        ConsumerConfig(group="g", enable_auto_commit=value)
+
+
+def test_at_most_once_commits_before_processing(world: GroupWorld) -> None:
+    assert committed_before_processing(world, {"semantics": "at-most-once"}) == (10, 10)
 
 
 def test_process_accepts_kafkas_dotted_name_only_to_turn_it_off() -> None:

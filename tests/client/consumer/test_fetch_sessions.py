@@ -1,14 +1,8 @@
-"""Tests for fetch sessions: idle partitions cost nothing, and no record is skipped or repeated.
-
-The same consumer also works with brokers of the first release, which do not support sessions.
-"""
+"""Tests for fetch sessions: idle partitions cost nothing, and no record is skipped or repeated."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-
-import pytest
 
 from raftlog import aio
 from raftlog.errors import Busy
@@ -18,15 +12,6 @@ from tests.client.consumer_kit import TOPIC, consume, fill, numbered, poll_all, 
 from tests.client.fake_cluster import SimWorld
 
 PARTITIONS = 30
-
-
-@pytest.fixture(params=[True, False], ids=["sessions", "a broker without sessions"])
-def either(request: pytest.FixtureRequest) -> Iterator[SimWorld]:
-    """Provide a fake cluster whose brokers either support fetch sessions or do not."""
-    world = SimWorld()
-    world.cluster.has_sessions = request.param
-    yield world
-    world.close()
 
 
 def fetches(world: SimWorld) -> list[FetchRequest]:
@@ -50,8 +35,8 @@ def test_idle_consumer_sends_each_partition_only_once(world: SimWorld) -> None:
     consume(world, work)
 
 
-def test_all_records_arrive_once_while_leaders_move(either: SimWorld) -> None:
-    partitions = either.cluster.create(TOPIC, 6)
+def test_all_records_arrive_once_while_leaders_move(world: SimWorld) -> None:
+    partitions = world.cluster.create(TOPIC, 6)
     for partition in partitions:
         fill(partition, 0, 20)
 
@@ -59,13 +44,13 @@ def test_all_records_arrive_once_while_leaders_move(either: SimWorld) -> None:
         found = await poll_all(consumer, 120)
         for leader in (1, 2, 0):
             for partition in partitions[:4]:
-                either.cluster.move(partition, leader)
+                world.cluster.move(partition, leader)
             start = 20 * (leader + 1)
-            await asyncio.sleep(either.loop.time() % 0.3)
+            await asyncio.sleep(world.loop.time() % 0.3)
             for partition in partitions:
                 fill(partition, start, start + 20)
             found += await poll_all(consumer, 120)
-        for broker in either.cluster.brokers.values():
+        for broker in world.cluster.brokers.values():
             broker.drop_connections()
         for partition in partitions:
             fill(partition, 90, 100)
@@ -75,11 +60,11 @@ def test_all_records_arrive_once_while_leaders_move(either: SimWorld) -> None:
             offsets = [each.offset for each in found if each.partition == index]
             assert offsets == list(range(90))
 
-    consume(either, work)
+    consume(world, work)
 
 
-def test_seek_pause_and_resume_work_within_a_fetch_session(either: SimWorld) -> None:
-    partitions = either.cluster.create(TOPIC, 3)
+def test_seek_pause_and_resume_work_within_a_fetch_session(world: SimWorld) -> None:
+    partitions = world.cluster.create(TOPIC, 3)
     for partition in partitions:
         fill(partition, 0, 10)
 
@@ -101,21 +86,21 @@ def test_seek_pause_and_resume_work_within_a_fetch_session(either: SimWorld) -> 
         assert {TopicPartition(each.topic, each.partition) for each in found} == {(TOPIC, 0)}
         assert values(found) == numbered(10, 20)
 
-    consume(either, work, fetch_wait_ms=10_000)
+    consume(world, work, fetch_wait_ms=10_000)
 
 
-def test_after_an_error_the_consumer_begins_a_new_session(either: SimWorld) -> None:
-    partitions = either.cluster.create(TOPIC, 5)
+def test_after_an_error_the_consumer_begins_a_new_session(world: SimWorld) -> None:
+    partitions = world.cluster.create(TOPIC, 5)
 
     async def work(consumer: aio.Consumer) -> None:
         await consumer.poll(timeout=2)
-        either.cluster.fetch_errors += [Busy("too much")] * 3
+        world.cluster.fetch_errors += [Busy("too much")] * 3
         for partition in partitions:
             fill(partition, 0, 10)
         found = await poll_all(consumer, 50)
         assert sorted(values(found)) == sorted(numbered(0, 10) * 5)
 
-    consume(either, work)
+    consume(world, work)
 
 
 def test_broker_drops_the_session_of_a_closed_consumer(world: SimWorld) -> None:

@@ -536,11 +536,10 @@ def test_group_operations_without_a_group_raise() -> None:
                     await call
             for settings in (
                 {"on_assigned": print},
-                {"enable_auto_commit": True},
+                {"auto_commit": True},
                 {"semantics": "at-most-once"},
-                {"group": GROUP, "semantics": "at-most-once", "enable_auto_commit": False},
+                {"group": GROUP, "semantics": "at-most-once", "auto_commit": True},
                 {"group": GROUP, "semantics": "exactly-once", "isolation": "read_uncommitted"},
-                {"group": GROUP, "semantics": "at-least-once", "enable_auto_commit": True},
                 {"group": GROUP, "assign": [(TOPIC, 0)]},
                 {"group": GROUP, "session_timeout_ms": 2_000_000},
                 {"group": GROUP, "assignor": "no such assignor"},

@@ -132,21 +132,6 @@ def test_a_table_that_has_missed_no_tombstone_does_not_reload(world, caplog):
     assert warnings_in(caplog) == []
 
 
-def test_a_table_reloads_below_feature_level_10_and_after_the_upgrade(world, monkeypatch):
-    (broker,) = world.cluster.brokers.values()
-    table = open_table(world)
-    consume(world)
-    with monkeypatch.context() as patch:
-        patch.setattr(type(broker), "feature_level", 9)
-        suspend_over_a_deletion(world)
-        world.run(table.catch_up(), "app")
-        assert b"gone" not in table
-        replica = broker.replicas.by_partition[broker.image.topics[TOPIC].topic_id, 0]
-        assert replica.machine.compacted is None, "release 1.2 could not apply the command"
-    world.wait(10)
-    assert replica.machine.compacted.removed_tombstones_end > 3
-
-
 @pytest.mark.slow
 def test_a_consumer_works_with_a_broker_that_says_nothing_about_tombstones(world, caplog, monkeypatch):
     monkeypatch.setattr(fetch_response, "removed_tombstones", lambda *_: None)

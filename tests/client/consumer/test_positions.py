@@ -62,7 +62,7 @@ def test_on_revoked_can_commit_during_close() -> None:
                 await consumer.commit()
 
             log = world.log("one")
-            consumer = log.consumer(TOPIC, group=GROUP, enable_auto_commit=False, on_revoked=save)
+            consumer = log.consumer(TOPIC, group=GROUP, auto_commit=False, on_revoked=save)
             async with consumer:
                 seen = 0
                 while seen < 10:
@@ -80,7 +80,7 @@ def test_commit_in_a_signal_handler_excludes_the_records_of_the_interrupted_poll
         world.produce(10, 20)
 
         async def work() -> None:
-            async with world.log("one").consumer(TOPIC, group=GROUP, enable_auto_commit=False) as consumer:
+            async with world.log("one").consumer(TOPIC, group=GROUP, auto_commit=False) as consumer:
                 seen = 0
                 while seen < 10:
                     seen += len(await consumer.poll(timeout=5, max_records=10 - seen))
@@ -178,7 +178,7 @@ def test_initial_offset_commit_does_not_overwrite_the_users_commit(delay: float)
                 await consumer.seek_to_committed()
 
             log = world.log("one")
-            settings: dict[str, Any] = {"enable_auto_commit": False, "auto_offset_reset": "latest"}
+            settings: dict[str, Any] = {"auto_commit": False, "auto_offset_reset": "latest"}
             consumer = log.consumer(TOPIC, group=GROUP, on_assigned=came, **settings)
             async with consumer:
                 return [int(record.value or b"") for _ in range(4) for record in await consumer.poll(1.0)]

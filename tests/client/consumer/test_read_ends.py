@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from raftlog.api.extension import cluster_of
-from raftlog.broker.requests import coordinator_requests, offsets
+from raftlog.broker.requests import coordinator_requests
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.consumer.read_ends import WAIT_AGE_S, ReadEnds
@@ -326,22 +326,6 @@ def test_a_restarted_broker_finds_out_what_lies_behind_a_transaction(world, is_h
     assert world.run(world.log.describe_topic("t")).partitions[0].held_back == (4 if is_held_back else 0)
     assert world.read()[0] == [b"before"]
     assert ["offsets 1 to 4 of" in each for each in world.warnings] == [True] * is_held_back
-
-
-def test_with_an_older_broker_anything_behind_a_transaction_may_be_committed(world, monkeypatch):
-    answer_query = offsets._answer_query
-
-    async def as_release_1_5(*arguments):
-        return replace(await answer_query(*arguments), committed_end=-1)
-
-    monkeypatch.setattr(offsets, "_answer_query", as_release_1_5)
-    assert world.read() == ([b"before"], pytest.approx(0, abs=AT_ONCE_S))
-    txn = world.open()
-    world.write(b"behind")
-    assert world.read(idle_timeout=1)[0] == [b"before"]
-    assert world.warnings.pop().startswith("this read may lack committed records")
-    world.later(1, txn.abort)
-    assert (world.read()[0], world.warnings) == ([b"before", b"behind"], [])
 
 
 # -- transactions across partitions --------------------------------------------------------------------------

@@ -8,19 +8,16 @@ import gc
 import sys
 import uuid
 
-import msgspec
 import pytest
 
 from raftlog import serde
 from raftlog.broker.archiving.access.archive_waiters import ArchiveWaiters
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.client.admin.health import judge
-from raftlog.config import BrokerConfig
 from raftlog.errors import (
     CommitInDoubt,
     ConfigError,
     InvalidTransaction,
-    NeedsUpgrade,
     ProducerFenced,
     RequestTimeout,
     TooManyOnceIds,
@@ -28,8 +25,7 @@ from raftlog.errors import (
     TransactionTimedOut,
     UnknownTransactionalId,
 )
-from raftlog.net.rpc_transactions import EnlistRequest, OpenOnceRequest
-from raftlog.state.metadata import MetadataState
+from raftlog.net.rpc_transactions import EnlistRequest
 from raftlog.testing import LocalCluster
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401
 from tests.client.idle_world import HOUR, IdleWorld
@@ -410,39 +406,6 @@ def test_the_advice_for_a_fenced_attempt_is_safe_with_a_backup_task(world, advic
     assert world.values("out") == [b"result"]
 
 
-def snapshot_version(world):
-    return msgspec.msgpack.decode(coordinator(world).machine.snapshot())[0]
-
-
-def test_ids_are_packed_and_the_limit_rises_only_after_the_upgrade(monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 11)
-    with IdleWorld() as world:
-        world.topics("out")
-        block(world, "x", b"a")
-        world.wait(1)
-        world.pass_days(1 / 24, step=HOUR)
-        block(world, "recent", b"b")
-        world.cluster.stop_broker(0)
-        monkeypatch.undo()
-        world.cluster.start_broker(0)
-        world.wait(20)
-        assert (snapshot_version(world), coordinator(world).once_ids_max) == (3, 1_250_000)
-        world.run(world.log.upgrade())
-        world.wait(20)
-        assert (snapshot_version(world), coordinator(world).once_ids_max) == (4, 10_000_000)
-        world.cluster.cut_power(0)
-        world.cluster.start_broker(0)
-        assert block(world, "x", b"again")
-        assert world.run(world.log.describe_transaction("raftlog.once/x")).state == "complete_commit"
-        world.pass_days(2)
-        assert (remembered(world), snapshot_version(world)) == (0, 2)
-
-
-@pytest.mark.parametrize(("given", "before_upgrade"), [(5, 5), (10_000_000,) * 2, (32_000_000, 10_000_000)])
-def test_a_limit_that_is_set_also_applies_before_the_upgrade_as_far_as_it_used_to(given, before_upgrade):
-    assert BrokerConfig(once_ids_max=given).unpacked_once_ids_max == before_upgrade
-
-
 def test_a_restarted_coordinator_does_not_keep_the_bytes_of_its_snapshot(world):
     block(world, "x", b"a")
     world.wait(1)
@@ -553,27 +516,6 @@ def test_any_text_and_a_uuid_are_ids(world):
     for once_id in ("é" * 987, "a b/\n\0", token):
         assert [block(world, once_id, b"a") for _ in range(2)] == [False, True]
     assert block(world, str(token), b"a")
-
-
-def test_a_cluster_below_level_11_rejects_blocks_until_it_is_upgraded(monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 10)
-    with IdleWorld() as world:
-        world.topics("out")
-        with pytest.raises(NeedsUpgrade, match=r"level 11.*raftlog upgrade"):
-            block(world, "x", b"a")
-        assert coordinator(world).machine.transactions == {}
-        world.cluster.stop_broker(0)
-        monkeypatch.undo()
-        world.cluster.start_broker(0)
-        world.wait(5)
-        world.run(world.log.upgrade())
-        assert [block(world, "x", b"a") for _ in range(2)] == [False, True]
-
-
-def test_a_broker_that_lacks_the_request_is_reported_as_needing_an_upgrade(world, monkeypatch):
-    monkeypatch.setattr(OpenOnceRequest, "api", 255)
-    with pytest.raises(NeedsUpgrade, match="needs feature level 11"):
-        block(world, "x", b"a")
 
 
 @pytest.mark.usefixtures("close_clusters")

@@ -310,16 +310,17 @@ def arguments(**changes: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     "changes", [{"job": Job(date(2026, 1, 2))}, {"path": Path("b")}, {"limits": {"a": 1}}, {"more": 1}]
 )
-def test_a_step_reports_that_its_arguments_have_changed(world: RunWorld, changes: dict[str, Any]) -> None:
+def test_a_step_rejects_changed_arguments_and_keeps_its_result(
+    world: RunWorld, changes: dict[str, Any]
+) -> None:
     drive(world, lambda run: run.step("load", lambda **_: "first", **arguments()))
 
     async def resumed(run: Run) -> None:
-        with pytest.warns(FutureWarning, match=r"step 'load' .* changed arguments.*run.forget") as caught:
-            assert await run.step("load", lambda **_: "second", **arguments(**changes)) == "first"
-        assert (run.stale, [each.filename for each in caught]) == (("load",), [__file__])
+        with pytest.raises(ConfigError, match=r"step 'load' .* for other arguments.*run.forget"):
+            await run.step("load", lambda **_: "second", **arguments(**changes))
+        assert await run.step("load", lambda: "second") == "first"
         await run.forget("load")
         assert await run.step("load", lambda **_: "second", **arguments(**changes)) == "second"
-        assert run.stale == ()
 
     # Opening a run rewrites its stored results. Changed arguments must still be detected after that.
     drive(world, lambda run: asyncio.sleep(0))

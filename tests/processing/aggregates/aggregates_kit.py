@@ -171,7 +171,6 @@ class Engine:
         self.call.update_limits(2 * 10**12, bytes_max)
         self.call.output_bytes_max = 1 << 20
         self.part, self.verdicts = PartitionState.empty(0, work, window), Verdicts()
-        self.part.version = window.newest_format
         self.shortcuts = Counter()
 
     @staticmethod

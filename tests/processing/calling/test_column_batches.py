@@ -10,7 +10,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 from pydantic import Base64Bytes, BaseModel
-from ray.data.block import BlockAccessor
 
 from raftlog import regroup
 from raftlog.data.cells import cells_of
@@ -375,12 +374,3 @@ def test_the_errors_advice_for_an_image_in_a_column_works(world):
     assert world.results() == {1: dict.fromkeys(["image", "copy"], base64.b64encode(png).decode())}
     (dead,) = world.records(DEAD)
     assert b"b64encode" in b"".join(value for _, value in dead.headers)
-
-
-def test_a_ray_that_cannot_use_pandas_gets_the_blame(world, monkeypatch):
-    def fail(_self):
-        raise AttributeError("module 'pandas.errors' has no attribute 'SettingWithCopyWarning'")
-
-    monkeypatch.setattr(type(BlockAccessor.for_block(pa.table({}))), "to_pandas", fail)
-    with pytest.raises(ConfigError, match=r"Ray .* does not work with pandas .*install Ray 2\.55\.1"):
-        world.call(lengths, batch_format="pandas")

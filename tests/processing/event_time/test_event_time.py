@@ -7,12 +7,12 @@ import pytest
 
 import raftlog
 from raftlog import EventTime, Output, State, joins, serde, windows
-from raftlog.errors import ConfigError, NeedsUpgrade, StateMismatch
+from raftlog.errors import ConfigError, StateMismatch
 from raftlog.processing.engine.function import KeyedFunction
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stateful_stage.topic import StateTopic
+from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.store import Store
-from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER
 from tests.processing.event_time.event_time_kit import DAY, at
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld, count
@@ -83,14 +83,12 @@ def test_late_records_after_an_idle_upstream_partition_mention_idle(stages, capl
     assert "raise idle above that pause" in message
 
 
-@pytest.mark.quick_cases("1s-8")
-@pytest.mark.parametrize("level", [8, 9])
+@pytest.mark.quick_cases("1s")
 @pytest.mark.parametrize("size", ["1s", "2s"])
-def test_a_window_that_cannot_be_written_affects_no_other(monkeypatch, level, size):
+def test_a_window_that_cannot_be_written_affects_no_other(size):
     def key_of(key, start, end):
         return b"x" * 5000 if end == 2000 else key
 
-    monkeypatch.setattr(MetadataState, "level_max", level)
     with StateWorld() as world:
         world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
         world.write(at(0, 1000, 2000, 3000))
@@ -451,12 +449,10 @@ def test_state_without_timers_may_change_its_clock(world):
     assert world.values() == ["a1", "a2", "a3"]
 
 
-@pytest.mark.quick_cases("serdes1-9")
-@pytest.mark.parametrize("level", [8, 9])
+@pytest.mark.quick_cases("serdes1")
 @pytest.mark.parametrize("serdes", [(serde.json, serde.string), (serde.string, serde.json)])
-def test_open_windows_cannot_change_their_serde(monkeypatch, level, serdes):
+def test_open_windows_cannot_change_their_serde(serdes):
     before, after = (windows.tumbling("1s", lambda text, _: text + "x", "", serde=each) for each in serdes)
-    monkeypatch.setattr(MetadataState, "level_max", level)
     with StateWorld() as world:
         world.add("a")
         world.process(before, event_time=ON_TIME)
@@ -490,22 +486,6 @@ def test_deleted_state_causes_a_warning(world, caplog):
     assert "g.state holds no state, but the group is at offset 1 of in[0]" in caplog.text
 
 
-def test_a_value_that_needs_the_new_format_stops_the_worker_before_the_upgrade(monkeypatch):
-    def remember(record, state):
-        state.value = record.value or 1
-
-    monkeypatch.setattr(MetadataState, "level_max", 8)
-    with StateWorld() as world:
-        world.add("a")
-        world.process(remember, state=State())
-        world.write([(b"a", b"bytes", 0), (b"b", b"", 0)])
-        with pytest.raises(NeedsUpgrade, match="type bytes") as caught:
-            world.process(remember, state=State())
-        assert "raftlog upgrade" in str(caught.value)
-        assert "in.dead" not in world.ask(lambda log: log.topics())
-        assert json.loads(world.records("g.state")[-1].value)["version"] == 1
-
-
 def leave_state_of_release_1_1(world, entry):
     """Store an entry for the key ``a``, with a progress record that has no identity."""
     world.process(lambda record: None, event_time=ON_TIME)
@@ -524,6 +504,30 @@ def test_old_state_adopts_its_first_window_and_windows_without_a_timer_close(wor
     world.add("b", at=1000)
     world.process(COUNT, event_time=ON_TIME)
     assert world.windows() == [(b"a", 0, 1000, 2)]
+
+
+def test_the_state_of_a_function_in_format_1_is_continued_with_any_type(world):
+    def remember(record, state):
+        state.value = {state.value, record.value}
+
+    leave_state_of_release_1_1(world, b" 5")
+    world.write([(b"a", b"x", 0)])
+    world.process(remember, state=State(), event_time=ON_TIME)
+    stored = {each.key: each.value for each in world.records("g.state")}
+    assert values.decode(stored[b"ka"][1:]) == {5, b"x"}
+    assert json.loads(stored[b"p"])["version"] == 2
+
+
+def test_a_window_in_format_1_is_continued_and_survives_a_failed_output(world):
+    def key_of(key, start, end):
+        return b"x" * 5000 if end == 1000 else key
+
+    world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
+    leave_state_of_release_1_1(world, b"999 [[0,1000,2],[1000,2000,3]]")
+    world.add("a", at=1500)
+    world.process(windows.tumbling("1s", lambda n, _: n + 1, 0, key=key_of), "drain", event_time=ON_TIME)
+    assert world.windows() == [(b"a", 1000, 2000, 4)]
+    assert world.values("in.dead") == ["[[0,1000,2]]"]
 
 
 def test_a_window_does_not_adopt_the_old_state_of_a_function(world):

@@ -12,8 +12,6 @@ from raftlog.processing.event_time.forwarding import Forwarder
 from raftlog.processing.event_time.partition import Promise
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stored_state.layout import Forwarded, InputProgress, Summary, forwarded_in
-from raftlog.record.feature_levels import SUMMARY_LEVEL
-from raftlog.state.metadata import MetadataState
 from raftlog.stateful import FOREVER, NEVER
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld
 
@@ -36,8 +34,8 @@ class Part:
 class Stages:
     """Three workers that forward to one input, which is restored from its progress after each record."""
 
-    def __init__(self, partitions, level):
-        self.partitions, self.level = partitions, level
+    def __init__(self, partitions, *, summarises):
+        self.partitions, self.summarises = partitions, summarises
         self.shares = [{}, {}, {}]
         self.forwarders = [Forwarder(WORK, each) for each in self.shares]
         self.clock = InputClock(None, None)
@@ -51,8 +49,15 @@ class Stages:
         part.current = promise
 
     def forward(self, worker):
-        if promises := (forwarder := self.forwarders[worker]).unsent(self.partitions, self.level):
-            self.clock.accept_forwarded(forwarder.message(promises, self.partitions, self.level))
+        forwarder = self.forwarders[worker]
+        if self.summarises:
+            groups = [forwarder.unsent(self.partitions)]
+        else:
+            # A message for a single partition has no summary, like all messages below feature level 11.
+            parts = self.shares[worker].values()
+            groups = [{part: part.current} for part in parts if part.current != part.forwarded]
+        for promises in filter(None, groups):
+            self.clock.accept_forwarded(forwarder.message(promises, self.partitions))
             forwarder.note_committed(promises, 0.0)
         self.clock.follow_upstream(FOREVER)
         self.clock.restore(msgspec.json.decode(self.stored, type=InputProgress))
@@ -73,11 +78,11 @@ class Stages:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_summaries_equal_separate_entries_while_partitions_move_and_the_level_is_raised(seed):
+def test_summaries_equal_separate_entries_while_partitions_move_and_summaries_replace_stored_entries(seed):
     rng, marks, owners = random.Random(seed), [NEVER] * 7, [0, 0, 0, 1, 1, 2, 2]
-    exact, summarised = Stages(7, SUMMARY_LEVEL - 1), Stages(7, SUMMARY_LEVEL - 1)
+    exact, summarised = Stages(7, summarises=False), Stages(7, summarises=False)
     for now in range(100, 10_000, 100):
-        summarised.level += now == 1000
+        summarised.summarises = now >= 1000
         for index in rng.sample(range(7), rng.randint(1, 3)):
             if rng.random() < 0.3:
                 owners[index] = rng.randrange(3)
@@ -99,7 +104,7 @@ def test_summaries_equal_separate_entries_while_partitions_move_and_the_level_is
 
 
 def test_the_progress_of_600_upstream_partitions_has_less_than_a_kilobyte():
-    stages = Stages(600, SUMMARY_LEVEL)
+    stages = Stages(600, summarises=True)
     for index in range(600):
         stages.assign(index, index % 3, Promise(1_700_000_000_000 + index, None, False))
     for worker in range(3):
@@ -131,16 +136,14 @@ def test_a_malformed_partition_or_mask_is_rejected(fields):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("level", [SUMMARY_LEVEL - 1, SUMMARY_LEVEL])
-def test_summaries_are_written_only_after_the_upgrade(monkeypatch, level):
-    monkeypatch.setattr(MetadataState, "level_max", level)
+def test_a_worker_with_several_partitions_forwards_a_summary():
     with StateWorld(partitions=3) as world:
         world.ask(lambda log: log.create_topic("next", 1))
         world.add("abcdef", 500)
         world.process(
             lambda record: None, names=("in", "next", "first"), event_time=EventTime(0, forward=True)
         )
-        assert any(forwarded_in(each).summaries for each in world.records("next")) == (level == SUMMARY_LEVEL)
+        assert any(forwarded_in(each).summaries for each in world.records("next"))
         world.process(COUNT, "drain", (regroup("in"), "out", "g"), event_time=ON_TIME)
         assert len(world.windows()) == 6
 

@@ -8,7 +8,6 @@ from raftlog import EventTime, Output, agg, regroup, windows
 from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.stored_state.layout import forwarded_in
-from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.event_time.event_time_kit import DAY, at
 from tests.processing.stateful_stage.state_kit import COUNT, StateWorld
@@ -96,9 +95,8 @@ def test_restarts_between_uploads_close_no_further_window(world, source):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("workers", "level", "rests"), [(1, 11, True), (1, 10, True), (2, 11, False)])
-def test_only_a_sole_worker_stops_committing_and_it_wakes_up(monkeypatch, caplog, workers, level, rests):
-    monkeypatch.setattr(MetadataState, "level_max", level)
+@pytest.mark.parametrize(("workers", "rests"), [(1, True), (2, False)])
+def test_only_a_sole_worker_stops_committing_and_it_wakes_up(caplog, workers, rests):
     steps, names = [], (regroup(regroup("in"), name="x"), "out", "g")
     with StateWorld(partitions=3) as world:
         for worker in range(workers):

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from raftlog import State
+from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.work.patience import NETWORK_WAIT_S
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.sources.task_source import source_for
-from raftlog.processing.workers.meter import measure_backlog, renew_offsets
+from raftlog.processing.workers.meter import measure_backlog
 from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.processing.workers.supervisor import Report, Supervisor
 from tests.processing.failures.situations import SITUATIONS, Result, Service, manual_table
@@ -147,7 +148,7 @@ class Trial(StateWorld):
             size,
             lambda number: PoolWorker(cluster, replace(work, name=f"{work.name}-{number}"), self.one),
             lambda: asyncio.ensure_future(measure_backlog(cluster, work)),
-            lambda backlog: renew_offsets(cluster, "g", backlog),
+            lambda: keep_offsets(cluster, "g"),
         ).run()
 
     def play(self, seconds):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftlog import EventTime, KeyState, Record, State, agg, aio, joins, regroup, windows
 from raftlog.client.admin.health.groups import stalled_groups
-from raftlog.errors import ConfigError, GroupNotEmpty, NeedsUpgrade, StateMismatch
+from raftlog.errors import ConfigError, GroupNotEmpty, StateMismatch
 from raftlog.processing.growth import growing, mover
 from raftlog.processing.growth.growing import Grower
 from raftlog.processing.planning.stages import plan_stages
@@ -22,7 +22,6 @@ from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.stored_state.layout import KEY_PREFIX, SLOT_PREFIX
 from raftlog.processing.workers import process_loop
 from raftlog.record.partitioner import murmur2
-from raftlog.state.metadata import MetadataState
 from simulator.environment.loop import current_node
 from tests.client.admin.health_kit import found_by
 from tests.processing.growth.growth_kit import INTERNAL, KEYS, GrowthWorld, Interruption, collect
@@ -84,23 +83,6 @@ def test_a_move_that_cannot_add_partitions_is_given_up(world: GrowthWorld) -> No
     world.feed()
     world.collect(3)
     world.check()
-
-
-def test_growing_needs_the_upgrade_and_a_new_pipeline_does_not(monkeypatch: Any) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", 10)
-    with GrowthWorld() as world:
-        world.feed()
-        world.collect(3)
-        with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-            world.collect(6)
-        monkeypatch.undo()
-        world.cluster.kill_broker(0)
-        world.cluster.start_all()
-        world.loop.run_for(5)
-        assert world.ask(lambda log: log.upgrade()) >= 11
-        world.feed()
-        world.collect(6)
-        world.check()
 
 
 def test_a_plain_side_of_a_join_must_be_regrouped_too(world: GrowthWorld) -> None:
@@ -481,7 +463,7 @@ def test_a_table_is_right_in_whatever_order_it_reads_the_partitions(
         assert not builder._homes, "the table keeps nothing for a move that it has read"
 
 
-def test_moved_state_has_a_format_that_earlier_releases_reject(world: GrowthWorld) -> None:
+def test_moved_state_has_format_4(world: GrowthWorld) -> None:
     world.with_backlog().collect(4)
     versions = {
         each.partition: json.loads(each.value) for each in world.records("g.state") if each.key == b"p"

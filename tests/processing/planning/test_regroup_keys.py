@@ -74,10 +74,10 @@ def test_mistakes(arguments, error, message):
         regrouped(**arguments)
 
 
-def test_a_second_field_in_place_of_the_name_gets_a_warning():
-    with pytest.warns(FutureWarning, match=r"regroup\('in', key=\['shop', 'item'\]\)") as caught:
-        source = regroup("in", "shop", "item")
-    assert caught[0].filename == __file__
+def test_a_second_field_in_place_of_the_name_is_rejected():
+    with pytest.raises(TypeError, match="positional arguments"):
+        regroup("in", "shop", "item")
+    source = regroup("in", "shop", name="item")
     assert first_stage(source).work.group == "raftlog.stage.g.item-by-shop"
     assert first_stage(regroup("in", ["shop", "item"])).work.group == "raftlog.stage.g.in-by-shop-and-item"
 

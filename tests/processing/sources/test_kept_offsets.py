@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.api.extension import cluster_of
 from raftlog.broker.coordinators import group_offsets
-from raftlog.client.admin import kept_offsets
 from raftlog.config import BrokerConfig
-from raftlog.processing.workers.meter import Backlog, renew_offsets
 from raftlog.state.groups import GroupsState
 from raftlog.state.metadata import MetadataState
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
@@ -39,13 +36,6 @@ class World(GroupWorld):
     def groups_after_idling(self):
         self.loop.run_for(LONG_IDLE_S)
         return self.run(self.admin.groups())
-
-    def upgrade(self):
-        self.cluster.level = 0
-        self.cluster.kill_broker(0)
-        self.cluster.start_all()
-        self.loop.run_for(5)
-        assert self.run(self.admin.upgrade()) >= 9
 
     @property
     def machine(self):
@@ -107,31 +97,3 @@ def test_the_group_is_deleted_with_its_topic(world):
     world.run(world.admin.delete_topic(TOPIC))
     assert world.groups_after_idling() == []
     assert not world.machine.kept
-
-
-@pytest.mark.slow
-def test_a_running_worker_protects_its_group_after_the_upgrade(caplog):
-    kept_offsets._warn_once.cache_clear()
-    with World(level=8) as world:
-        running = world.start()
-        world.until(lambda: running.stats.records_in == 3)
-        world.loop.run_for(2 * kept_offsets.RETRY_S)
-        assert not world.machine.kept, "release 1.1 must still be able to read the log"
-        assert caplog.text.count("raftlog upgrade") == 1
-        world.upgrade()
-        world.loop.run_for(2 * kept_offsets.RETRY_S)
-        world.run(running.stop(), "driver")
-        assert world.groups_after_idling() == [GROUP]
-
-
-def test_a_pool_without_workers_commits_again_only_until_the_upgrade():
-    with World(level=8) as world:
-
-        async def renew(offset):
-            await renew_offsets(cluster_of(world.admin), GROUP, Backlog(0, 1, {(TOPIC, 0): (offset, "")}))
-
-        world.run(renew(1))
-        world.upgrade()
-        world.run(renew(2))
-        assert world.groups_after_idling() == [GROUP]
-        assert world.offsets() == {0: 1}

@@ -226,7 +226,6 @@ def test_a_retried_window_is_written_once(world, codec):
     retry(world)
     assert run(fails_once_a_second).dead_letters == 1
     assert [each.refusal for each in retry(world)] == [None]
-    # A worker of release 1.2 rejects a record without a key, and so cannot add it to an open window.
     assert [each.key for each in world.records(RETRIES)] == [None, None]
     for _ in range(2):
         assert run(None).records_in == 0

@@ -9,11 +9,10 @@ import pytest
 from raftlog import State
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.readiness import why_not_ready
-from raftlog.errors import NeedsUpgrade
+from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.processing.workers import status_reporter
 from raftlog.queues.browsing import QueuePartition
 from raftlog.record import worker_status
-from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.workers.workers_kit import StatusWorld, copy
@@ -151,10 +150,9 @@ def test_retention_stores_the_tasks_that_it_takes_from_a_queue(world, keeps):
     assert [each.records for each in world.survey()[0].losses] == ([] if keeps else [5])
 
 
-@pytest.mark.quick_cases("partition")
-@pytest.mark.parametrize("settings", [{}, {"order": "none"}], ids=["partition", "queue"])
-def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypatch):
-    monkeypatch.setattr(MetadataState, "level_max", 9)
+def test_a_loss_that_cannot_be_stored_is_reported_for_a_day(monkeypatch):
+    settings = {}
+    monkeypatch.setattr(StoreLossRequest, "api", 255)  # The brokers reject a request that they do not know.
     with StatusWorld() as world:
         world.loop.on_step = None
         write(world, 1)
@@ -162,8 +160,6 @@ def test_below_feature_level_10_a_loss_is_reported_for_a_day(settings, monkeypat
         skip(world, 4, settings)
         (problem,) = world.health().problems
         assert ("up to 4 records" in problem.what, "acknowledge" in problem.do) == (True, False)
-        with pytest.raises(NeedsUpgrade):
-            world.run(world.admin.acknowledge("1-4"))
         monkeypatch.setattr(worker_status, "REMEMBERED_S", 5)
         world.loop.run_for(6)
         assert world.kinds() == []

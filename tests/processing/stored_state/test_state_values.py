@@ -17,13 +17,11 @@ from hypothesis import strategies as st
 from raftlog import serde
 from raftlog.processing.stored_state.layout import (
     KEY_PREFIX,
-    NEW_FORMAT,
-    OLD_FORMAT,
     SLOT_PREFIX,
     address_of,
     split_address,
 )
-from raftlog.processing.stored_state.values import NeedsNewFormat, decode, encode
+from raftlog.processing.stored_state.values import decode, encode
 
 SCALARS = (
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False, allow_infinity=False) | st.text()
@@ -67,37 +65,32 @@ class Level(enum.IntEnum):
 @pytest.mark.slow
 @given(VALUES)
 def test_state_values_round_trip(value):
-    assert decode(encode(value, NEW_FORMAT)) == value
+    assert decode(encode(value)) == value
 
 
 @pytest.mark.parametrize(
-    ("value", "name"),
+    "value",
     [
-        ({200: 1}, "keys of type int"),
-        ({"a": [{("x", 1): None}]}, "keys of type tuple"),
-        (b"\xff", "bytes"),
-        ([bytearray(b"a")], "bytearray"),
-        ({"seen": {1, 2}}, "set"),
-        (datetime(2024, 11, 3, 1, 30, fold=1, tzinfo=ZoneInfo("America/New_York")), "datetime"),
-        ([datetime(2024, 1, 1, tzinfo=UTC), date(2024, 1, 1), time(3), timedelta(-1, 5)], "datetime"),
-        (Decimal("1.10"), "Decimal"),
-        (UUID(int=5), "UUID"),
+        {200: 1},
+        {"a": [{("x", 1): None}]},
+        b"\xff",
+        [bytearray(b"a")],
+        {"seen": {1, 2}},
+        datetime(2024, 11, 3, 1, 30, fold=1, tzinfo=ZoneInfo("America/New_York")),
+        [datetime(2024, 1, 1, tzinfo=UTC), date(2024, 1, 1), time(3), timedelta(-1, 5)],
+        Decimal("1.10"),
+        UUID(int=5),
     ],
 )
-def test_types_that_json_would_lose_need_the_new_format(value, name):
-    assert repr(decode(encode(value, NEW_FORMAT))) == repr(value)
-    with pytest.raises(NeedsNewFormat, match=name) as caught:
-        encode(value, OLD_FORMAT)
-    assert "raftlog upgrade" in caught.value.error.hint
+def test_types_that_json_would_lose_are_restored(value):
+    assert repr(decode(encode(value))) == repr(value)
 
 
 @pytest.mark.parametrize("value", [Counter("aab"), OrderedDict(b=1, a=2)])
-def test_counters_and_ordered_dicts_are_plain_dicts_only_in_the_old_format(value):
-    assert repr(decode(encode([value], NEW_FORMAT))) == repr([value])
-    assert encode(value, OLD_FORMAT) == serde.json.serialize(value)
+def test_counters_and_ordered_dicts_keep_their_type(value):
+    assert repr(decode(encode([value]))) == repr([value])
 
 
-@pytest.mark.parametrize("version", [OLD_FORMAT, NEW_FORMAT])
 @pytest.mark.parametrize(
     "value",
     [
@@ -112,15 +105,15 @@ def test_counters_and_ordered_dicts_are_plain_dicts_only_in_the_old_format(value
     ],
     ids=repr,
 )
-def test_the_usual_type_conversions_still_apply(value, version):
-    assert encode(value, version) == serde.json.serialize(value)
-    assert decode(encode(value, version)) == serde.json.deserialize(serde.json.serialize(value))
+def test_the_usual_type_conversions_still_apply(value):
+    assert encode(value) == serde.json.serialize(value)
+    assert decode(encode(value)) == serde.json.deserialize(serde.json.serialize(value))
 
 
 def test_the_fields_of_a_model_keep_their_types():
     value = Visit(Visit({1: {b"a"}}))
-    assert decode(encode(value, NEW_FORMAT)) == {"pages": {"pages": {1: {b"a"}}}}
-    assert decode(encode([Renamed({1}), Row({2})], NEW_FORMAT)) == [
+    assert decode(encode(value)) == {"pages": {"pages": {1: {b"a"}}}}
+    assert decode(encode([Renamed({1}), Row({2})])) == [
         {"type": "Renamed", "seenIds": {1}},
         ["Row", {2}],
     ]
@@ -138,16 +131,16 @@ def test_the_fields_of_a_model_keep_their_types():
 )
 def test_other_types_are_rejected_by_name(value, name):
     with pytest.raises(TypeError, match=name):
-        encode(value, NEW_FORMAT)
+        encode(value)
 
 
 def test_values_without_an_encoding_are_rejected():
     loop = []
     loop += [loop] * 50
     with pytest.raises(RecursionError):
-        encode(loop, NEW_FORMAT)
+        encode(loop)
     with pytest.raises(ValueError, match="nan"):
-        encode({1: float("nan")}, NEW_FORMAT)
+        encode({1: float("nan")})
 
 
 @given(st.binary(), st.binary(max_size=255))

@@ -1,5 +1,6 @@
-"""Compares hopping windows in panes with the same windows in blocks, which release 1.4 writes."""
+"""Compares hopping windows in panes with the same windows in blocks."""
 
+import copy
 import json
 import random
 from dataclasses import replace
@@ -11,9 +12,8 @@ from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidField, RecordTooLarge
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.state_lookup import StateFormat
-from raftlog.processing.stored_state.layout import NEW_FORMAT, PANES_AND_GROWTH_FORMAT
+from raftlog.processing.stored_state.layout import PANES_AND_GROWTH_FORMAT
 from raftlog.processing.windows.aggregate_change import AggregateChange
-from raftlog.state.metadata import MetadataState
 from raftlog.testing import ProcessDriver
 from tests.processing.aggregates.aggregates_kit import (
     ALL,
@@ -47,8 +47,11 @@ def integer_rows(rng, count):
     return rows
 
 
-def restarted(old, window, version):
+def restarted(old, window, *, may_use_panes):
     """Return an engine that continues the committed state of another, perhaps with other aggregates."""
+    if not may_use_panes:
+        window = copy.copy(window)
+        window.uses_panes = False
     engine = Engine(StateCall, window, 1 << 20, {"event_time": EventTime("300ms")})
     if old is not None:
         change = AggregateChange.of(old.call.operator.identity, window)
@@ -56,7 +59,6 @@ def restarted(old, window, version):
             engine.part.store.load(address, change.converted(entry) if change else entry)
         engine.part.saved = old.part.saved
         engine.part.roll_back()
-    engine.part.version = version
     return engine
 
 
@@ -79,7 +81,7 @@ def visible(engine, records, rng):
 
 
 @pytest.mark.parametrize("seed", seeds(1, 18))
-def test_panes_equal_blocks_across_the_upgrade_and_changes_of_the_program(seed):
+def test_panes_equal_blocks_after_stored_blocks_and_across_changes_of_the_program(seed):
     rng, shape = random.Random(seed), SHAPES[seed % 3]
     left = [Record("in", 0, n, at, key, value) for n, (key, value, at) in enumerate(integer_rows(rng, 240))]
     rekey = rng.choice([None, lambda key, start, end: b"%s %d" % (key, 9 // (end % 7))])
@@ -88,8 +90,8 @@ def test_panes_equal_blocks_across_the_upgrade_and_changes_of_the_program(seed):
         if number == 0 or rng.random() < 0.4:
             named = dict(rng.sample(list((EVERY if number else MERGED).items()), rng.randint(1, 4)))
             window = window_of(shape, named, key=rekey, early=number > 1 and not rekey and rng.random() < 0.3)
-        panes = restarted(panes, window, PANES_AND_GROWTH_FORMAT if number >= seed % 2 else NEW_FORMAT)
-        blocks = restarted(blocks, window, NEW_FORMAT)
+        panes = restarted(panes, window, may_use_panes=number >= seed % 2)
+        blocks = restarted(blocks, window, may_use_panes=False)
         for batch in (left[:3], left[3:40]):
             assert visible(panes, batch, rng) == visible(blocks, batch, rng)
         left = left[40:]
@@ -116,7 +118,7 @@ def test_the_shortcuts_of_panes_agree_on_overflows_and_size_limits(seed):
 
 
 def test_a_record_changes_one_small_entry_however_many_steps_there_are():
-    engine, rng = restarted(None, DAY, PANES_AND_GROWTH_FORMAT), random.Random(1)
+    engine, rng = restarted(None, DAY, may_use_panes=True), random.Random(1)
     engine.commit([Record("in", 0, n, n * 60_000 + 999, b"k", b'{"x":1}') for n in range(100)], rng)
     for offset, at, entries in ((100, 99 * 60_000 + 999, 1), (101, 60_000, 2)):
         state = engine.commit([Record("in", 0, offset, at, b"k", b'{"x":1}')], rng)["state"]
@@ -148,15 +150,11 @@ def test_a_window_whose_key_fails_is_a_dead_letter_with_its_whole_result():
         assert world.values("in.dead") == ["[[-5000,3000,3]]"]
 
 
-@pytest.mark.quick_cases("11-4")
-@pytest.mark.parametrize(("level", "version"), [(10, NEW_FORMAT), (11, PANES_AND_GROWTH_FORMAT)])
-def test_panes_wait_for_the_upgrade(monkeypatch, caplog, level, version):
-    monkeypatch.setattr(MetadataState, "level_max", level)
+def test_state_with_panes_has_its_own_format():
     with StateWorld() as world:
         world.write([(b"k", b'{"x":1}', 0)])
         world.process(DAY, event_time=EventTime(0))
-        assert json.loads(world.records("g.state")[-1].value)["version"] == version
-    assert any("raftlog upgrade" in each for each in caplog.messages) == (level == 10)
+        assert json.loads(world.records("g.state")[-1].value)["version"] == PANES_AND_GROWTH_FORMAT
 
 
 @pytest.mark.parametrize(

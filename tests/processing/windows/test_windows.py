@@ -17,8 +17,8 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.planning.arguments import describe_work
-from raftlog.processing.stored_state.layout import NEW_FORMAT, OLD_FORMAT, split_address, value_of
-from raftlog.processing.stored_state.window_blocks import open_windows
+from raftlog.processing.stored_state.layout import split_address, value_of
+from raftlog.processing.stored_state.window_blocks import by_end, open_windows
 
 HOUR = 3_600_000
 TEXT = serde.Serde(lambda items: json.dumps(items).encode(), json.loads)
@@ -27,12 +27,11 @@ TEXT = serde.Serde(lambda items: json.dumps(items).encode(), json.loads)
 class Engine:
     """Drives the state engine for one partition directly, without a cluster."""
 
-    def __init__(self, fn, lateness_ms=0, version=NEW_FORMAT):
+    def __init__(self, fn, lateness_ms=0):
         work = describe_work("in", "out", "g", fn, None, {"event_time": EventTime(f"{lateness_ms}ms")})
         self.call = StateCall(work, fn, Converter(work, None))
         self.call.update_limits(2**60, 1 << 20)
         self.part = PartitionState.empty(0, work, self.call.operator)
-        self.part.version = version
         self.results, self.late = [], []
 
     def feed(self, rows):
@@ -58,6 +57,18 @@ class Engine:
 
     def commit(self):
         self.part.note_committed(self.part.progress())
+
+    def rewrite_in_format_1(self):
+        """Move all windows of each key into its main entry, where release 1.1 stored them."""
+        codec, store, rows_by_key = self.call.operator._codec, self.part.store, {}
+        for address, entry in list(store.entries.items()):
+            key, slot = split_address(address)
+            rows_by_key.setdefault(key, []).extend(codec.decode(slot, value_of(entry)))
+            store.put(address, None)
+        for key, rows in rows_by_key.items():
+            rows.sort(key=by_end)
+            store.put(b"k" + key, b"%d %s" % (rows[0][1] - 1, codec.encode_list(rows)))
+        self.commit()
 
 
 def note(times, record):
@@ -103,7 +114,7 @@ def normalised(results):
     "(23, 7, 2)-upgraded-own serde",
 )
 @pytest.mark.parametrize("encoding", [serde.json, TEXT], ids=["default", "own serde"])
-@pytest.mark.parametrize("upgrade_at", [0, 60, None], ids=["new format", "upgraded", "old format"])
+@pytest.mark.parametrize("rewrite_at", [None, 60], ids=["new format", "upgraded"])
 @pytest.mark.parametrize(
     "shape",
     [
@@ -116,7 +127,7 @@ def normalised(results):
     ],
     ids=str,
 )
-def test_results_and_late_records_follow_the_rules_of_flink(shape, upgrade_at, encoding):
+def test_results_and_late_records_follow_the_rules_of_flink(shape, rewrite_at, encoding):
     size, step, offset = shape
     if step is None:
         window = windows.session(f"{size}ms", note, [], list.__add__, serde=encoding)
@@ -127,10 +138,10 @@ def test_results_and_late_records_follow_the_rules_of_flink(shape, upgrade_at, e
         rows = [
             (b"k%d" % rng.randrange(3), max(0, 2 * n - rng.choice([0, 0, 4, 15, 90]))) for n in range(120)
         ]
-        engine = Engine(window, lateness, OLD_FORMAT)
+        engine = Engine(window, lateness)
         for first in range(0, len(rows), 20):
-            if first == upgrade_at:
-                engine.part.version = NEW_FORMAT
+            if first == rewrite_at:
+                engine.rewrite_in_format_1()
             results, late = list(engine.results), list(engine.late)
             engine.feed(rows[first : first + 30]).part.roll_back()
             engine.results, engine.late = results, late
@@ -158,11 +169,13 @@ def test_a_record_rewrites_only_its_own_windows(window):
     assert 0 < sum(len(entry or b"") for entry in changed.values()) < 200
 
 
-@pytest.mark.parametrize("version", [OLD_FORMAT, NEW_FORMAT])
-def test_open_windows_can_be_read_from_the_entries(version):
-    engine = Engine(windows.hopping("2s", "1s", note, [], serde=TEXT), 10**6, version).feed(
+@pytest.mark.parametrize("is_format_1", [True, False])
+def test_open_windows_can_be_read_from_the_entries(is_format_1):
+    engine = Engine(windows.hopping("2s", "1s", note, [], serde=TEXT), 10**6).feed(
         [(b"k", 1500), (b"k", 2500)]
     )
+    if is_format_1:
+        engine.rewrite_in_format_1()
     blocks = {
         split_address(address)[1]: value_of(entry) for address, entry in engine.part.store.entries.items()
     }

@@ -10,7 +10,6 @@ from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import DeadLetterCount
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.errors import UnknownGroup
-from raftlog.net import rpc_processors, server
 from raftlog.processing.workers.process_loop import ProcessLoop
 from raftlog.record.worker_status import WorkerReport
 from raftlog.telemetry import catalogue
@@ -268,22 +267,6 @@ def test_a_queue_counts_the_dead_letters_in_the_topic_that_its_settings_name():
         assert "queue orders has 1 dead letter: `raftlog dead-letters list orders --from failures" in str(
             world.health()
         )
-
-
-def test_brokers_of_an_older_release_get_one_report_and_show_no_processor(world, monkeypatch):
-    for api in range(rpc_processors.ReportWorkerRequest.api, rpc_processors.CountDeadLettersRequest.api + 1):
-        monkeypatch.delitem(server._REQUEST_DECODERS, api)
-    world.produce(0, 4)
-    processing = world.start()
-    world.loop.run_for(30)
-    assert processing.stats.records_out == 4
-    assert world.cluster.brokers[0].server.errors.get("IncompatibleVersion", 0) <= 1
-    group = world.group()
-    assert (group.processor, group.presence, group.dead_letters, group.lag) == (None, None, None, 0)
-    assert world.kinds() == []
-    monkeypatch.undo()
-    world.restart()
-    assert world.group().processor.state == "working"
 
 
 def test_a_bug_in_reporting_does_not_stop_the_worker(world, monkeypatch, caplog):

@@ -34,7 +34,7 @@ class Pool:
         self.places = 100
         self.failure: Exception | None = None
         self.workers: list[FakeWorker] = []
-        self.recommits = 0
+        self.keep_requests = 0
         self.load_failure: Exception | None = None
         self.measure_failure: Exception | None = None
         self.spared_loads = 0
@@ -50,8 +50,8 @@ class Pool:
                 raise self.measure_failure
             return Backlog(self.lag, self.partitions, {("in", 0): 1})
 
-        async def recommit(_: Backlog) -> None:
-            self.recommits += 1
+        async def keep_offsets() -> None:
+            self.keep_requests += 1
 
         async def run() -> Any:
             try:
@@ -66,7 +66,7 @@ class Pool:
             workers,
             lambda number: FakeWorker(self, number),
             lambda: asyncio.ensure_future(measure()),
-            recommit,
+            keep_offsets,
         )
         self.supervisor.join_gate(self.supervisor.stop, lambda _: asyncio.sleep(0))
         self.run = self.loop.run_as("driver", run())
@@ -182,7 +182,7 @@ def test_an_unplaced_worker_is_reported_and_cancelled_when_the_lag_is_gone(pool:
 def test_a_pool_scales_to_zero_and_keeps_its_offsets(pool: Pool) -> None:
     pool.start((0, 2))
     assert pool.sizes(7500) == [1, 0]
-    assert pool.recommits == 2
+    assert pool.keep_requests == 2
     pool.lag = 1
     assert pool.sizes(20) == [0, 1]
     assert pool.lag == 0

@@ -112,8 +112,7 @@ def long_volume_lists(survey: Survey) -> Iterator[Problem]:
             "volumes",
             "attention",
             f"a partition of topic {visible(topic.name)} lists {longest:,} archived files, {consequence}",
-            f"run {survey.command('raftlog upgrade')}, after which brokers shorten the list; if the cluster "
-            "is already at feature level 10, shorten the topic's retention, or continue in a new topic",
+            "shorten the topic's retention, or continue in a new topic",
         )
 
 

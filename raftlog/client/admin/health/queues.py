@@ -131,13 +131,6 @@ def _count_dead_letters_by_group(survey: Survey) -> dict[tuple[str, str], Counte
     counts: dict[tuple[str, str], Counter[str]] = {}
     for row in survey.dead_letters:
         counts.setdefault((row.topic, row.dead_letter_topic), Counter())[row.group] += row.count
-
-    of_queues = {queue.topic: queue.dead for queue in survey.queues}
-    counted_topics = {topic for topic, _ in counts}
-    # Brokers of release 1.1 count only the dead letters of queues, and not by group.
-    for topic, count in of_queues.items():
-        if count and topic not in counted_topics:
-            counts[topic, name_with_suffix(topic, DEAD_LETTER_SUFFIX)] = Counter({"": count})
     return counts
 
 

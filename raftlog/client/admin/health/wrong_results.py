@@ -105,8 +105,7 @@ def acknowledge_command(losses: Sequence[LossDescription], cluster: str) -> str:
 def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
     """Report skipped records that ``stored_losses`` does not cover.
 
-    These losses could not be recorded in the cluster's metadata, for example because the cluster's feature
-    level is too low.
+    These losses could not be recorded in the cluster's metadata, for example because it had no leader.
     """
     counts = [
         (group.name, group.processor.skipped - group.processor.skipped_stored)
@@ -115,8 +114,8 @@ def unstored_skipped_records(survey: Survey) -> Iterator[Problem]:
     ]
 
     # If the cluster records data losses in its metadata, the rule ``stored_losses`` already reports the
-    # records that queues have skipped. Check the queues here only if that list of losses is unavailable, as
-    # on older clusters.
+    # records that queues have skipped. Check the queues here only if that list of losses is unavailable,
+    # because the metadata has no leader.
     queues = survey.queues if survey.cluster.losses is None else ()
     processors = {group.name for group in survey.groups if group.protocol == QUEUE_PROTOCOL}
     # A plain queue that is protected from retention loses tasks only if a user deletes them on purpose.

@@ -40,7 +40,7 @@ function settings(broker) {
   if (broker.settings) {
     return [settingTables(broker.settings), h("p", { class: "muted" }, "A broker gets its settings when it starts, from ", inlineCommand("raftlog start --config"), ".")];
   }
-  const why = broker.state === "lost" ? "The broker does not respond." : "The broker did not report its settings. Either you lack the describe-configs permission on the cluster, or the broker runs an older release.";
+  const why = broker.state === "lost" ? "The broker does not respond." : "The broker did not report its settings. You need the describe-configs permission on the cluster.";
   return h("p", { class: "empty" }, why);
 }
 
