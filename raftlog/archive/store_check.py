@@ -29,10 +29,6 @@ _SOFT_DELETE_ADVICE: Final = (
     "by default, Google Cloud Storage keeps removed objects for seven days (soft delete) and bills them, "
     "which adds about a week of all writes to the archive's size: check the bucket's soft delete policy"
 )
-_ORDER_ADVICE: Final = (
-    "the store does not sort its listings: do not read or restore this archive with raftlog 1.1 or older, "
-    "which would mistake an old cut (cluster snapshot) for the newest"
-)
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -91,7 +87,7 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             raise _StoreMisbehaved(
                 "the store lists the wrong objects when it is asked for those after a name"
             )
-        return "" if listed == sorted(listed) else _ORDER_ADVICE
+        return ""
 
     async def list_own(after: str = "") -> list[ListedObject]:
         return [

@@ -35,7 +35,6 @@ from raftlog.kafka import (
 )
 from raftlog.kafka.entities import API_KEYS, load_schema, make_entity
 from raftlog.kafka.session import Session
-from raftlog.state.queues import OpenQueue
 
 _SHARE_FEATURE: Final = "share.version"
 _TRANSACTION_FEATURE: Final = "transaction.version"
@@ -81,26 +80,24 @@ class Api:
 async def api_versions(session: Session, request: Any) -> Any:
     if request.__version__ >= 3:
         session.software = f"{request.client_software_name} {request.client_software_version}"
-    has_queues = session.feature_level >= OpenQueue.needs_level
-    return [_encode_versions(request.__version__, has_queues=has_queues)]
+    return [_encode_versions(request.__version__)]
 
 
 @cache
-def _encode_versions(version: int, *, has_queues: bool) -> bytes:
+def _encode_versions(version: int) -> bytes:
     """Encode the response to a valid ApiVersions request. It is cached because clients send one on every
     connection.
     """
     # Clients read the finalized features to decide whether to use the transaction protocol of KIP-890, and
-    # share groups (``has_queues``).
+    # share groups.
     finalized_features = [
         {
             "name": _TRANSACTION_FEATURE,
             "min_version_level": _KIP_890_LEVEL,
             "max_version_level": _KIP_890_LEVEL,
-        }
+        },
+        {"name": _SHARE_FEATURE, "min_version_level": 1, "max_version_level": 1},
     ]
-    if has_queues:
-        finalized_features.append({"name": _SHARE_FEATURE, "min_version_level": 1, "max_version_level": 1})
     values = {
         "api_keys": _advertised_versions(),
         # The supported ranges begin at 0, on which older Java clients fail (KAFKA-17492). Older versions of

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from typing import Final, NamedTuple
 
-from raftlog.errors import ConfigError, NeedsUpgrade
+from raftlog.errors import ConfigError
 from raftlog.security.users import Client
 
 EARLIEST = "earliest"
@@ -21,10 +21,6 @@ _HEARTBEAT: Final = "share.heartbeat.interval.ms"
 _ATTEMPTS: Final = "share.delivery.count.limit"
 _RECORD_LOCKS: Final = "share.partition.max.record.locks"
 _RENEWS: Final = "share.renew.acknowledge.enable"
-_MIN_FEATURE_LEVELS: Final = dict.fromkeys((_ATTEMPTS, _RECORD_LOCKS, _RENEWS), 7)
-"""The minimum feature level of each of these settings. At a lower level, some brokers would ignore the
-setting.
-"""
 LOCKS_MAX: Final = 4_000
 _DEAD_LETTERS: Final = "errors.deadletterqueue.topic.name"
 _COPY_RECORD: Final = "errors.deadletterqueue.copy.record.enable"
@@ -195,15 +191,6 @@ def check_setting(name: str, value: str) -> None:
             )
     else:
         raise ConfigError(f"unknown group setting {name!r}; valid settings are {', '.join(DEFAULTS)}")
-
-
-def check_levels(changes: Mapping[str, str | None], level: int) -> None:
-    """Raise NeedsUpgrade if one of the changed settings requires a higher feature level than ``level``."""
-    for name, value in changes.items():
-        needed = _MIN_FEATURE_LEVELS.get(name, 0)
-        if value not in (None, DEFAULTS[name]) and level < needed:
-            message = f"{name} needs feature level {needed}; the cluster runs at {level}"
-            raise NeedsUpgrade(message, level=level, needed=needed)
 
 
 def setting_rows(given: Mapping[str, str]) -> Iterator[tuple[str, str, str, str]]:

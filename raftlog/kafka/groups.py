@@ -21,7 +21,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 )
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_replica import GroupReplica
-from raftlog.errors import ConfigError, NeedsUpgrade, PermissionDenied, RaftlogError, UnknownGroup
+from raftlog.errors import ConfigError, PermissionDenied, RaftlogError, UnknownGroup
 from raftlog.kafka.coordinators import cancel_on_disconnect, find_group, group_error
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.items import serve_distinct
@@ -73,8 +73,6 @@ async def join_group(session: Session, request: Any) -> Any:
         with cancel_on_disconnect(session):
             joined = await group.classic.join(joining)
     except RaftlogError as error:
-        if isinstance(error, NeedsUpgrade):  # The response has no field for the reason, so log it.
-            logger.warning("%s may not join group %r: %s", session.client_id, request.group_id, error)
         # The error MEMBER_ID_REQUIRED carries the id with which the client must join again.
         member_id = getattr(error, "member_id", request.member_id)
         return response_to(request, error_code=group_error(error), generation_id=-1, member_id=member_id)

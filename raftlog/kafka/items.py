@@ -11,7 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.errors import NeedsUpgrade, ProtocolError, RaftlogError
+from raftlog.errors import ProtocolError, RaftlogError
 from raftlog.kafka.errors import error_code
 
 _CONCURRENCY_MAX: Final = 100
@@ -81,7 +81,4 @@ def unseen_partitions(seen: set[Any], topic_key: Hashable, partitions: Iterable[
 def failure(error: RaftlogError) -> Row:
     """Return the error code and message fields for an item that failed."""
     code = ErrorCode.request_timed_out if error.retriable else error_code(error)
-    return {
-        "error_code": code,
-        "error_message": str(error) if isinstance(error, NeedsUpgrade) else error.message,
-    }
+    return {"error_code": code, "error_message": error.message}

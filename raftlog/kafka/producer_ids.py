@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary
 from kio.schema.errors import ErrorCode
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
-from raftlog.errors import Busy, NeedsUpgrade, RaftlogError, UnknownProducer
+from raftlog.errors import Busy, RaftlogError, UnknownProducer
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.session import Session
@@ -83,9 +83,6 @@ def should_retry_rejected_batch(
     elif batch.base_sequence == lowest_sequence and isinstance(error, UnknownProducer):
         try:
             replica.resume_producer(batch.producer_id, batch.producer_epoch, lowest_sequence)
-        # The cluster's feature level is too low to resume a producer, so retrying would not help.
-        except NeedsUpgrade:
-            return False
         except RaftlogError:
             return True  # The next retry may succeed, here or on another leader.
         del rejections[batch.producer_id]

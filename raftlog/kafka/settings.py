@@ -22,7 +22,6 @@ from raftlog.kafka.entities import response_to
 from raftlog.kafka.group_settings import (
     DEFAULTS,
     DESCRIPTIONS,
-    check_levels,
     check_setting,
     setting_rows,
     topic_written_for,
@@ -382,7 +381,6 @@ async def _alter_group(session: Session, resource: Any, *, replace: bool, valida
     name = resource.resource_name
     _check_group(name)
     changes = _group_changes(resource.configs, replace=replace)
-    check_levels(changes, session.feature_level)
 
     dead_letter_topic = topic_written_for(changes, session.image.group_settings.get(name, {}))
     if dead_letter_topic:

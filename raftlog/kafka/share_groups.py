@@ -28,7 +28,7 @@ from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import ask_leader, delete_queues, find_queues, find_share_coordinator
-from raftlog.kafka.share_sessions import check_level, check_member
+from raftlog.kafka.share_sessions import check_member
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, POINT_IF_POSSIBLE
 from raftlog.net.rpc_queues import MOVE, AlterQueueRequest, QueueRow
 from raftlog.security.acls import Operation, Resource
@@ -94,7 +94,6 @@ async def share_group_describe(session: Session, request: Any) -> Any:
 
     async def describe(group_id: str) -> dict[str, Any]:
         try:
-            check_level(session, group_id)
             session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
             if not group_id:
                 raise ConfigError("the group id must not be empty")
@@ -155,7 +154,6 @@ async def describe_share_group_offsets(session: Session, request: Any) -> Any:
     async def describe(group: Any) -> dict[str, Any]:
         group_id = group.group_id
         try:
-            check_level(session, group_id)
             session.check(Operation.DESCRIBE, Resource.GROUP, group_id)
             replica = find_share_coordinator(session, group_id)
             queues = await find_queues(session, group_id)
@@ -246,7 +244,6 @@ async def alter_share_group_offsets(session: Session, request: Any) -> Any:
     """Reset an empty share group to the given start offsets."""
     group_id = request.group_id
     try:
-        check_level(session, group_id)
         session.check(Operation.READ, Resource.GROUP, group_id)
         _check_empty(session, group_id)
     except RaftlogError as error:
@@ -309,7 +306,6 @@ async def delete_share_group_offsets(session: Session, request: Any) -> Any:
     """Delete an empty share group's state for the given topics."""
     group_id = request.group_id
     try:
-        check_level(session, group_id)
         session.check(Operation.DELETE, Resource.GROUP, group_id)
         _check_empty(session, group_id)
         queues = defaultdict[bytes, list[QueueRow]](list)

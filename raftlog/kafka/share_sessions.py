@@ -19,8 +19,6 @@ from raftlog.errors import ProtocolError
 from raftlog.kafka.session import Session
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.reserve import HEAVY_USER_THRESHOLD, is_only_reserve_left
-from raftlog.state.command import needs_upgrade
-from raftlog.state.queues import DeleteQueue
 
 OPEN_EPOCH: Final = 0
 CLOSE_EPOCH: Final = -1
@@ -37,21 +35,12 @@ def check_member(session: Session, group_id: str, member_id: str) -> None:
     """Run the checks that apply to every request from a share group member.
 
     Raises:
-        NeedsUpgrade: the cluster's feature level does not support queues yet.
         PermissionDenied: the client does not have READ permission on the group.
         ProtocolError: the member id is empty or too long.
     """
-    check_level(session, group_id)
     session.check(Operation.READ, Resource.GROUP, group_id or "")
     if not 0 < len(member_id or "") <= _MEMBER_CHARS_MAX:
         raise ProtocolError(f"a member id must have 1 to {_MEMBER_CHARS_MAX} characters")
-
-
-def check_level(session: Session, group_id: str) -> None:
-    """Raise NeedsUpgrade unless the cluster's feature level supports task queues."""
-    upgrade = needs_upgrade(DeleteQueue(group_id), session.feature_level)
-    if upgrade is not None:
-        raise upgrade
 
 
 class ShareSession:

@@ -27,7 +27,6 @@ from kio.schema.errors import ErrorCode
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC
 from raftlog.errors import (
     ConfigError,
-    NeedsUpgrade,
     RaftlogError,
     TransactionAborted,
     UnknownTransactionalId,
@@ -204,9 +203,6 @@ async def _enlist(
         place = find_transaction_partition(session, name)
         wanted = EnlistRequest(*place, name, *identity, list(partitions), list(groups), classic=True)
         await session.call(wanted)
-    except NeedsUpgrade as error:  # The response has no field for the reason, so log it.
-        logger.warning("%s may not write in transactions: %s", session.client_id, error)
-        return ErrorCode.unsupported_version
     except RaftlogError as error:
         return coordinator_error(session, error, version)
     return ErrorCode.none
@@ -242,12 +238,9 @@ async def end_txn(session: Session, request: Any) -> Any:
 def _end_error(session: Session, request: Any, error: RaftlogError) -> ErrorCode:
     """Return the code with which EndTxn reports the coordinator's error."""
     is_classic = request.__version__ < _EPOCH_PER_TRANSACTION_VERSION
-    # For a classic (pre-KIP-890) producer, report an abort as successful in two cases. First, the transaction
-    # was already aborted, and the producer will learn later that it needs a new epoch. Second, the
-    # transaction never began, because the cluster's upgrade is not finished.
-    has_ended = isinstance(error, NeedsUpgrade) or (
-        isinstance(error, TransactionAborted) and can_recover_from_abort(session)
-    )
+    # For a classic (pre-KIP-890) producer, report an abort as successful if the transaction was already
+    # aborted. The producer will learn later that it needs a new epoch.
+    has_ended = isinstance(error, TransactionAborted) and can_recover_from_abort(session)
     if is_classic and not request.committed and has_ended:
         return ErrorCode.none
     return coordinator_error(session, error, request.__version__)

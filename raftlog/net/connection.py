@@ -12,7 +12,6 @@ import msgspec
 from raftlog.errors import (
     ConfigError,
     ConnectionLost,
-    IncompatibleVersion,
     ProtocolError,
     RaftlogError,
     RequestTimeout,
@@ -233,10 +232,6 @@ class RpcConnection(FrameStream):
 
     def _log_in(self, credentials: Credentials, mechanism: str) -> None:
         try:
-            if not mechanism:
-                raise IncompatibleVersion(
-                    "the broker runs a release that does not support user logins: upgrade it first"
-                )
             self._login = credentials.begin(mechanism)
             message = self._login.first()
         except RaftlogError as error:

@@ -17,8 +17,9 @@ from raftlog.record.consents import BlockedRange
 from raftlog.record.losses import Loss
 from raftlog.record.volume import Volume
 
-RPC_VERSION_MIN: Final = 1
-RPC_VERSION_MAX: Final = 1
+RPC_VERSION_MIN: Final = 2
+"""All releases of 1.x speak only version 1, so the handshake rejects their clients and brokers."""
+RPC_VERSION_MAX: Final = 2
 HEADER_BYTES_MAX: Final = 4 << 20
 ITEMS_MAX: Final = 100_000
 """The maximum number of partitions, names, tasks and offset ranges in one request from a user.
@@ -192,7 +193,7 @@ class FetchedPartition(Struct, frozen=True):
     """
     tombstones: RemovedTombstones | None = None
     """Says up to which offset compaction has removed tombstones. The value is None if the requested offset is
-    beyond the compacted records, or if the broker runs release 1.2 or older.
+    beyond the compacted records.
     """
 
 
@@ -265,7 +266,6 @@ class OffsetAnswer(Struct, frozen=True):
     committed_end: int = -1
     """If ``offset`` is the end of the partition, the offset up to which a consumer must read to get every
     committed record. It exceeds the last stable offset if an open transaction holds back such records.
-    Brokers up to release 1.5 leave the value at -1.
     """
 
 
@@ -289,7 +289,7 @@ class ArchivedVolumesResponse(Struct, frozen=True):
     volumes: tuple[Volume, ...] = ()
     volumes_end: int = 0
     """The offset up to which the partition's records are in volumes, archived or not. In a compacted topic,
-    compaction has reached at most this offset. Brokers of older releases leave the value at 0.
+    compaction has reached at most this offset.
     """
 
 
@@ -380,7 +380,7 @@ class MetadataResponse(Struct, frozen=True):
     whether the topic exists.
     """
     feature_level: int = 0
-    """The cluster's feature level, or 0 from a broker of release 1.1 or older."""
+    """The cluster's feature level."""
 
 
 class MetadataRequest(Request[MetadataResponse], frozen=True):
@@ -399,7 +399,7 @@ class MetadataRequest(Request[MetadataResponse], frozen=True):
     """FINISHED or STILL_READING (``raftlog.net.activity``), or 0 if the client has nothing to report."""
     among: list[str] | None = None
     """If ``topics`` is None, lists only the topics with these names. Unlike a request by name, this neither
-    creates an internal topic nor counts as a denial. Brokers before release 1.5 list all topics.
+    creates an internal topic nor counts as a denial.
     """
 
     api = 13
@@ -727,7 +727,7 @@ class BrokerStatusResponse(Struct, frozen=True):
     """The topics whose producers send the same key to different partitions."""
     losses: list[Loss] | None = None
     """The unacknowledged reports of lost or skipped data. The value is None unless this broker is the
-    metadata leader and the cluster's feature level is at least 10.
+    metadata leader.
     """
     client_certificates: list[tuple[str, int, bool]] = []
     """The certificates that clients have recently presented, as (user, expiry time, whether a connection
@@ -816,7 +816,7 @@ class GroupHeartbeatResponse(Struct, frozen=True):
     """
     silent_owners: tuple[SilentOwner, ...] = ()
     """The owners that have not answered the request's ``roll_call``, beginning with those that are not away.
-    A long list is truncated. Coordinators up to release 1.6 report none.
+    A long list is truncated.
     """
 
 
@@ -1022,7 +1022,7 @@ class DeleteOffsetsRequest(Request[Empty], frozen=True):
 class KeepOffsetsRequest(Request[Empty], frozen=True):
     """Exempts a group's committed offsets from expiry, for as long as their topics and the group exist.
 
-    A missing group is created. The request needs feature level 9.
+    A missing group is created.
     """
 
     topic_id: bytes
@@ -1125,13 +1125,12 @@ class BrokerHeartbeat(Struct, frozen=True):
     retired: list[int] = []
     full: bool = False
     """True if the sending broker's disk is full or has trouble reading, so that the broker should not lead
-    any partition. Only release 1.5 and earlier read this field if ``reluctance`` is set.
+    any partition.
     """
     sent_ms: int = 0
     """The time, on the sender's clock, up to which the sender has sent all messages that were due.
 
-    The receiver echoes it in ``answered_ms`` of a later heartbeat. The value is 0 if the sender does not
-    report it.
+    The receiver echoes it in ``answered_ms`` of a later heartbeat.
     """
     answered_ms: int = 0
     """Acknowledges one of the receiver's earlier heartbeats, by echoing its ``sent_ms``.

@@ -166,7 +166,7 @@ class ReportResponse(Struct, frozen=True):
     processor_ms: int = 0
     """The CPU time that the broker's process has used so far."""
     received_bytes: int | None = None
-    """The size so far of the replicas that are being copied to the broker. Release 1.8 does not report it."""
+    """The size so far of the replicas that are being copied to the broker."""
 
 
 class ReportRequest(Request[ReportResponse], frozen=True):

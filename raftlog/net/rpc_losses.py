@@ -1,7 +1,4 @@
-"""RPCs that accept losses, and store and acknowledge their reports. They go to the metadata leader.
-
-Brokers of release 1.2 reject these requests with IncompatibleVersion.
-"""
+"""RPCs that accept losses, and store and acknowledge their reports. They go to the metadata leader."""
 
 from __future__ import annotations
 

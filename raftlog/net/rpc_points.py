@@ -1,7 +1,6 @@
 """RPCs that manage the archive's restore points. They go to the metadata leader, and are safe to retry.
 
-A *cut* is a snapshot of the cluster in the archive. Brokers of release 1.2 reject these requests with
-IncompatibleVersion.
+A *cut* is a snapshot of the cluster in the archive.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class ExpirePointsRequest(Request[Empty], frozen=True):
 class SavePointRequest(Request[Empty], frozen=True):
     """Requests a restore point before a destructive operation, such as deleting a topic.
 
-    Only brokers send this request, and only from release 1.4 on.
+    Only brokers send this request.
     """
 
     action: str

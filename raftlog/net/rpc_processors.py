@@ -1,7 +1,4 @@
-"""RPCs that show what consumer groups and the processors of ``log.process`` are doing.
-
-Brokers of release 1.1 reject all of these requests with IncompatibleVersion.
-"""
+"""RPCs that show what consumer groups and the processors of ``log.process`` are doing."""
 
 from __future__ import annotations
 

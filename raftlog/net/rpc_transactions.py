@@ -73,11 +73,7 @@ class OpenOnceResponse(Struct, frozen=True):
 
 
 class OpenOnceRequest(Request[OpenOnceResponse], frozen=True):
-    """Opens an id of ``log.once`` like InitTransactionsRequest, unless the id has committed.
-
-    This is a request of its own, because a broker of release 1.4 would ignore a new field, and erase the id's
-    outcome. Such a broker rejects this request with IncompatibleVersion.
-    """
+    """Opens an id of ``log.once`` like InitTransactionsRequest, unless the id has committed."""
 
     topic_id: bytes
     partition: int
@@ -266,7 +262,7 @@ class OpenTransactionsResponse(Struct, frozen=True):
     open: list[OpenTransactionRow]
     """The open transactions, oldest first. The oldest one determines the last stable offset."""
     now_ms: int = 0
-    """The leader's time, to compare with ``start_ms``. Brokers up to release 1.5 leave the value at 0."""
+    """The leader's time, to compare with ``start_ms``."""
 
 
 class OpenTransactionsRequest(Request[OpenTransactionsResponse], frozen=True):

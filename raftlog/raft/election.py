@@ -340,8 +340,8 @@ def _grant_response(node: Node, candidate: int, term: int, *, pre: bool) -> Vote
     """Build the response that grants ``candidate`` a vote or pre-vote for ``term``.
 
     A replica that cannot prove that its log is complete (it is "in doubt") grants only a *consent*, a weaker
-    vote described in ``amnesia``. Older releases read a consent as a rejection, so it carries the term that a
-    rejection would.
+    vote described in ``amnesia``. A consent is not a granted vote, so it carries the term that a rejection
+    would.
     """
     if node.in_doubt:
         rejection_term = term - 1 if pre else term

@@ -54,9 +54,7 @@ class FrameKind(IntEnum):
     CONF = 3
     """A Raft configuration (encoded ConfState)."""
     SEGMENT_END = 4
-    """An empty entry which signals that the next frame starts a new segment. Leaders append it from feature
-    level 2 on.
-    """
+    """An empty entry which signals that the next frame starts a new segment."""
 
 
 NOOP: Final = int(FrameKind.NOOP)

@@ -10,8 +10,7 @@ import msgspec
 
 PROVISIONAL_REVISION: Final = 1
 """The revision of the settings that ``create()`` stores, or a worker that names no settings. They hold only
-until a worker presents its own, so such a worker never adopts them. That includes a worker which has been
-running since before feature level 8.
+until a worker presents its own, so such a worker never adopts them.
 """
 
 

@@ -7,7 +7,6 @@ guarantees that every replica supports it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
@@ -132,31 +131,30 @@ class SnapshotStruct(msgspec.Struct, frozen=True, array_like=True, forbid_unknow
     version: int
 
 
-def decode_snapshot[S: SnapshotStruct](
-    data: Buffer, cls: type[S], version: int, newer: Mapping[int, type[S]] = {}
-) -> S:
-    """Decode a state machine's snapshot into the struct class for its format version.
+def decode_snapshot[S: SnapshotStruct](data: Buffer, cls: type[S], *, oldest: int, newest: int) -> S:
+    """Decode a state machine's snapshot.
+
+    Each format version has appended fields to the previous one. An older snapshot lacks them, so they get
+    their defaults.
 
     Args:
         data: The encoded snapshot.
-        cls: The class for snapshots of ``version``.
-        version: The oldest supported format version.
-        newer: The classes for later format versions, by version.
+        cls: The class of the newest format.
+        oldest, newest: The range of format versions that this release reads.
 
     Raises:
         UnknownSnapshot: The data has another version, or is not a snapshot of this state machine.
     """
-    layouts = {version: cls, **newer}
     try:
         # A list with the first field, which is the version, or an empty list if there are no fields.
         head = msgspec.msgpack.decode(data, type=list[Any])[:1]
-        if head and head[0] in layouts:
-            return msgspec.msgpack.decode(data, type=layouts[head[0]])
-    except (msgspec.DecodeError, RecursionError, TypeError) as error:  # TypeError: the version is a list
+        if head and head[0] in range(oldest, newest + 1):
+            return msgspec.msgpack.decode(data, type=cls)
+    except (msgspec.DecodeError, RecursionError, TypeError) as error:  # TypeError: a map has a list as a key
         raise UnknownSnapshot(
             f"cannot decode a snapshot of {len(data)} bytes as {cls.__module__}.{cls.__name__}: {error}; run "
             "`raftlog verify` on this broker's data, and check that no newer release has written it"
         ) from error
     raise UnknownSnapshot(
-        f"the snapshot has version {head}, but the newest that this release reads is {max(layouts)}"
+        f"the snapshot has version {head}, but the newest that this release reads is {newest}"
     )

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import IntEnum
-from typing import Any, ClassVar, Final, TypeAlias
+from typing import ClassVar, Final, TypeAlias
 
 import msgspec
 
@@ -44,7 +44,6 @@ from raftlog.errors import (
     UnstableOffsets,
 )
 from raftlog.raft.types import Entry
-from raftlog.record.feature_levels import KEPT_OFFSETS_LEVEL
 from raftlog.record.frame import Buffer
 from raftlog.state.command import (
     ApplyMismatch,
@@ -54,16 +53,7 @@ from raftlog.state.command import (
     decode_snapshot,
 )
 
-_SNAPSHOT_VERSION: Final = 1
-_CLASSIC_SNAPSHOT_VERSION: Final = 2
-"""The snapshot version that adds classic groups, static members and numbered transactions.
-
-These need feature level 2, so snapshots below that level have version 1.
-"""
-_MIXED_SNAPSHOT_VERSION: Final = 3
-"""The snapshot version that adds groups with members of both protocols, which need feature level 4."""
-_KEPT_SNAPSHOT_VERSION: Final = 4
-"""The snapshot version that adds groups whose offsets are kept, which need feature level 9."""
+_SNAPSHOT_VERSION: Final = 4
 
 Assignment: TypeAlias = dict[bytes, tuple[int, ...]]
 """Maps topic ids to partition numbers, both sorted and without empty tuples. Never modified in place."""
@@ -262,7 +252,7 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
     number: int = 0
     """The transaction's number within the producer epoch.
 
-    Below feature level 2 the number is always 0, so older releases can safely ignore this field.
+    Data that was written below feature level 2 lacks this field.
     """
 
 
@@ -434,7 +424,7 @@ class KeepOffsets(CommandStruct, frozen=True):
     """
 
     type = 11
-    needs_level = KEPT_OFFSETS_LEVEL
+    needs_level = 9
     group_id: str
     metadata_version: int
     """The leader's metadata version. A topic that is absent from older metadata may not have been deleted."""
@@ -481,22 +471,13 @@ class _Snapshot(SnapshotStruct, frozen=True):
     pending: list[tuple[int, int, list[tuple[str, bytes, int, Offset]]]]
     ended: list[tuple[int, Ended]]
     """The ended transactions, oldest first. The order is part of the state, because it decides eviction."""
-
-
-class _ClassicSnapshot(_Snapshot, frozen=True):
-    classic: list[tuple[str, ClassicGroup]]
-    static: list[tuple[str, dict[str, StaticMember]]]
+    classic: tuple[tuple[str, ClassicGroup], ...] = ()
+    static: tuple[tuple[str, dict[str, StaticMember]], ...] = ()
     numbers: tuple[tuple[int, int], ...] = ()
     """The (producer id, transaction number) of each open transaction in ``pending``. Transactions with the
     number 0 are omitted.
     """
-
-
-class _MixedSnapshot(_ClassicSnapshot, frozen=True):
     classic_members: tuple[tuple[str, dict[str, Protocols]], ...] = ()
-
-
-class _KeptSnapshot(_MixedSnapshot, frozen=True):
     kept: tuple[tuple[str, int], ...] = ()
 
 
@@ -959,48 +940,12 @@ class GroupsState:
         return copied
 
     def snapshot(self) -> bytes:
-        """Encode the whole state for :meth:`restore`.
-
-        There are four formats, each of which extends the previous one. ``_ClassicSnapshot`` adds the groups
-        that use Kafka's classic rebalance protocol, static members and transaction numbers.
-        ``_MixedSnapshot`` adds the classic-protocol members of KIP-848 groups. ``_KeptSnapshot`` adds the
-        groups whose offsets are exempt from expiry (``self.kept``).
-        """
-        basic_fields = self._basic_snapshot_fields()
-        # The oldest format has no place for the numbers of open transactions, so newer ones store them
-        # separately.
+        """Encode the whole state for :meth:`restore`."""
         numbers = tuple(
             (producer_id, pending.number) for producer_id, pending in self.pending.items() if pending.number
         )
-        added_fields = dict[str, Any](
-            classic=list(self.classic.items()), static=list(self.static.items()), numbers=numbers
-        )
-        classic_members = tuple(self.classic_members.items())
-
-        # Use the oldest format that can hold the state, so that older releases can read it.
-        snapshot: _Snapshot
-        if self.kept:
-            exempt_groups = tuple(self.kept.items())
-            snapshot = _KeptSnapshot(
-                _KEPT_SNAPSHOT_VERSION,
-                **basic_fields,
-                **added_fields,
-                classic_members=classic_members,
-                kept=exempt_groups,
-            )
-        elif classic_members:
-            snapshot = _MixedSnapshot(
-                _MIXED_SNAPSHOT_VERSION, **basic_fields, **added_fields, classic_members=classic_members
-            )
-        elif self.classic or self.static or numbers:
-            snapshot = _ClassicSnapshot(_CLASSIC_SNAPSHOT_VERSION, **basic_fields, **added_fields)
-        else:
-            snapshot = _Snapshot(_SNAPSHOT_VERSION, **basic_fields)
-        return msgspec.msgpack.encode(snapshot)
-
-    def _basic_snapshot_fields(self) -> dict[str, Any]:
-        """Return the fields that every snapshot format has."""
-        return dict[str, Any](
+        snapshot = _Snapshot(
+            _SNAPSHOT_VERSION,
             applied_index=self.applied_index,
             epoch_floor=self.epoch_floor,
             groups=list(self.groups.values()),
@@ -1013,7 +958,13 @@ class GroupsState:
                 for producer_id, pending in self.pending.items()
             ],
             ended=list(self.ended.items()),
+            classic=tuple(self.classic.items()),
+            static=tuple(self.static.items()),
+            numbers=numbers,
+            classic_members=tuple(self.classic_members.items()),
+            kept=tuple(self.kept.items()),
         )
+        return msgspec.msgpack.encode(snapshot)
 
     @classmethod
     def restore(cls, data: Buffer) -> GroupsState:
@@ -1022,30 +973,22 @@ class GroupsState:
         Raises:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
-        newer = {
-            _CLASSIC_SNAPSHOT_VERSION: _ClassicSnapshot,
-            _MIXED_SNAPSHOT_VERSION: _MixedSnapshot,
-            _KEPT_SNAPSHOT_VERSION: _KeptSnapshot,
-        }
-        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, newer)
+        state = decode_snapshot(data, _Snapshot, oldest=1, newest=_SNAPSHOT_VERSION)
 
         restored = cls()
         restored.applied_index = state.applied_index
         restored.epoch_floor = state.epoch_floor
         restored.groups = {group.group_id: group for group in state.groups}
-        if isinstance(state, _ClassicSnapshot):
-            restored.classic = dict(state.classic)
-            restored.static = dict(state.static)
-        if isinstance(state, _MixedSnapshot):
-            restored.classic_members = dict(state.classic_members)
-        if isinstance(state, _KeptSnapshot):
-            restored.kept = dict(state.kept)
+        restored.classic = dict(state.classic)
+        restored.static = dict(state.static)
+        restored.classic_members = dict(state.classic_members)
+        restored.kept = dict(state.kept)
 
         restored.offsets = {
             group_id: {(topic_id, partition): offset for topic_id, partition, offset in offsets}
             for group_id, offsets in state.offsets
         }
-        numbers = dict(state.numbers) if isinstance(state, _ClassicSnapshot) else {}
+        numbers = dict(state.numbers)
         for producer_id, epoch, rows in state.pending:
             staged = {
                 (group_id, topic_id, partition): offset for group_id, topic_id, partition, offset in rows

@@ -10,13 +10,6 @@ from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
 from raftlog.record.consents import KnownLoss
-from raftlog.record.feature_levels import (
-    CONSENTS_LEVEL,
-    DEPLOYMENTS_LEVEL,
-    GAPS_LEVEL,
-    LOSSES_LEVEL,
-    RESTORES_LEVEL,
-)
 from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl
 from raftlog.security.users import User
@@ -292,7 +285,7 @@ class MoveArchive(CommandStruct, frozen=True):
     """Switch to the archive at this URL, or to no archive if the URL is empty."""
 
     type = 24
-    needs_level = GAPS_LEVEL
+    needs_level = 7
     url: str
 
     def refusal(self, archive_flush_topics: Sequence[str]) -> ConfigError | None:
@@ -315,7 +308,7 @@ class SetDeployment(CommandStruct, frozen=True):
     """
 
     type = 25
-    needs_level = DEPLOYMENTS_LEVEL
+    needs_level = 9
     result = int
     name: str
     expected_revision: int
@@ -328,7 +321,7 @@ class StoreLoss(CommandStruct, frozen=True):
     """
 
     type = 26
-    needs_level = LOSSES_LEVEL
+    needs_level = 10
     cause: str
     group: str
     count: int
@@ -341,7 +334,7 @@ class AcknowledgeLosses(CommandStruct, frozen=True):
     """
 
     type = 27
-    needs_level = LOSSES_LEVEL
+    needs_level = 10
     seen: dict[int, int]
 
 
@@ -355,7 +348,7 @@ class BeginRestore(CommandStruct, frozen=True):
     """
 
     type = 28
-    needs_level = RESTORES_LEVEL
+    needs_level = 10
     deleted: tuple[DeleteTopic, ...]
     created: tuple[tuple[CreateTopic, Restore], ...]
 
@@ -364,7 +357,7 @@ class FinishRestore(CommandStruct, frozen=True):
     """Mark restored topics as complete."""
 
     type = 29
-    needs_level = RESTORES_LEVEL
+    needs_level = 10
     topic_ids: tuple[bytes, ...]
 
 
@@ -376,7 +369,7 @@ class ChangeKnownLosses(CommandStruct, frozen=True):
     """
 
     type = 30
-    needs_level = CONSENTS_LEVEL
+    needs_level = 12
     added: tuple[tuple[KnownLoss, str], ...]
     removed: tuple[KnownLoss, ...]
     wall_ms: int

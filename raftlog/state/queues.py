@@ -28,7 +28,6 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, RaftlogError, TaskLost, UnknownQueue
-from raftlog.record.feature_levels import QUEUE_SETTINGS_LEVEL
 from raftlog.record.gap import offsets_between
 from raftlog.record.queue_settings import StoredSettings
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
@@ -68,14 +67,14 @@ class OpenPlaceholder(OpenQueue, frozen=True):
     """Create a queue as a placeholder. It becomes permanent when it is opened normally or configured."""
 
     version = 2
-    needs_level = QUEUE_SETTINGS_LEVEL
+    needs_level = 8
 
 
 class ConfigureQueue(CommandStruct, frozen=True):
     """Store a queue's settings, unless it has newer ones."""
 
     type = 15
-    needs_level = QUEUE_SETTINGS_LEVEL
+    needs_level = 8
     group: str
     settings: StoredSettings
     delivered_below: int = 0
@@ -88,7 +87,7 @@ class BeginQueueLife(CommandStruct, frozen=True):
     """
 
     type = 16
-    needs_level = QUEUE_SETTINGS_LEVEL
+    needs_level = 8
     wall_ms: int
     """The leader's wall-clock time. It becomes the life number, unless that would not increase the number."""
 
@@ -122,14 +121,14 @@ class SettleWithLabelledResults(SettleWithResults, frozen=True):
     """
 
     version = 2
-    needs_level = QUEUE_SETTINGS_LEVEL
+    needs_level = 8
 
 
 class SettleLostTasks(SettleTasks, frozen=True):
     """Settle tasks as :class:`SettleTasks` does, and count a lost worker for each task in ``returned``."""
 
     type = 17
-    needs_level = QUEUE_SETTINGS_LEVEL
+    needs_level = 8
 
 
 class StageTasks(CommandStruct, frozen=True):
@@ -158,7 +157,7 @@ class DeleteQueue(CommandStruct, frozen=True):
 Command: TypeAlias = OpenQueue | ConfigureQueue | SettleTasks | StageTasks | DeleteQueue | BeginQueuePeriod
 QueuePeriods: TypeAlias = tuple[tuple[str, tuple[PeriodRow, ...]], ...]
 """The approximate end times of each queue's tasks, as a Raft snapshot stores them: one (group, time periods)
-pair for each queue. Storing them needs feature level 10.
+pair for each queue.
 """
 
 
@@ -642,13 +641,11 @@ class PartitionQueues:
         queues = tuple((group, queue.row()) for group, queue in self.by_group.items())
         return queues, tuple(self.finishing.items())
 
-    def details(self) -> PartitionDetails | None:
-        """Return the snapshot form of the state that needs feature level 8, or None if there is none."""
+    def details(self) -> PartitionDetails:
+        """Return the snapshot form of the state that :meth:`rows` omits."""
         all_details = ((group, queue.details()) for group, queue in self.by_group.items())
         queues = tuple((group, details) for group, details in all_details if details != _NO_DETAILS)
         labels = tuple(self.outbox.labels) if any(self.outbox.labels) else ()
-        if not (self.next_life or queues or labels):
-            return None
         return PartitionDetails(self.next_life, queues, labels)
 
     def periods(self) -> QueuePeriods:

@@ -21,7 +21,6 @@ import msgspec
 
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.record.batch import BatchHeader
-from raftlog.record.feature_levels import SCHEDULES_LEVEL
 from raftlog.record.schedule import Schedule
 from raftlog.state.command import CommandStruct
 
@@ -38,7 +37,7 @@ class SetSchedule(CommandStruct, frozen=True):
     """Create a schedule, or replace the one with the same name."""
 
     type = 20
-    needs_level = SCHEDULES_LEVEL
+    needs_level = 7
     schedule: Schedule
     now_ms: int
     """The leader's wall-clock time. If the schedule is new or its timing has changed, occurrences up to this
@@ -50,7 +49,7 @@ class DeleteSchedule(CommandStruct, frozen=True):
     """Delete the schedule with this name, if it exists. Tasks that it has already created are kept."""
 
     type = 21
-    needs_level = SCHEDULES_LEVEL
+    needs_level = 7
     name: str
 
 
@@ -61,7 +60,7 @@ class AnnounceOccurrence(CommandStruct, frozen=True):
     """
 
     type = 22
-    needs_level = SCHEDULES_LEVEL
+    needs_level = 7
     name: str
     due_ms: int
     crc: int

@@ -17,7 +17,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.record.feature_levels import TASK_ENDS_LEVEL
 from raftlog.record.runs import PackedRuns, Runs
 from raftlog.state.command import CommandStruct
 
@@ -37,7 +36,7 @@ class BeginQueuePeriod(CommandStruct, frozen=True):
     """Record the current time, as a lower bound on the end time of all tasks that end after this command."""
 
     type = 30
-    needs_level = TASK_ENDS_LEVEL
+    needs_level = 10
     group: str
     wall_ms: int
     """The leader's wall-clock time. The value is later compared with times in the queue's results topic. This

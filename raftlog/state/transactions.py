@@ -40,7 +40,6 @@ import msgspec
 
 from raftlog.errors import InvalidTransaction, RaftlogError, UnknownTransactionalId
 from raftlog.raft.types import Entry
-from raftlog.record.feature_levels import ONCE_LEVEL, PACKED_ONCE_IDS_LEVEL
 from raftlog.record.frame import Buffer
 from raftlog.state.command import (
     ApplyMismatch,
@@ -51,9 +50,7 @@ from raftlog.state.command import (
 )
 from raftlog.state.once_ids import CommittedOnceIds, OnceCommit
 
-_SNAPSHOT_VERSION: Final = 2
-_ONCE_SNAPSHOT_VERSION: Final = 3
-_PACKED_SNAPSHOT_VERSION: Final = 4
+_SNAPSHOT_VERSION: Final = 4
 
 
 class Identity(NamedTuple):
@@ -186,7 +183,7 @@ class Transaction(msgspec.Struct, frozen=True, array_like=True):
     """The transaction's number within the producer epoch: how many transactions of this epoch ended before
     it.
 
-    Only PutNumberedTransaction stores a number other than 0, so older releases can safely ignore this field.
+    Only PutNumberedTransaction stores a number other than 0.
     """
 
     @property
@@ -220,14 +217,14 @@ class OpenOnceId(PutTransaction, frozen=True):
     """Store the first state of a new attempt at an id of ``log.once``."""
 
     type = 3
-    needs_level = ONCE_LEVEL
+    needs_level = 11
 
 
 class CloseOnceId(CommandStruct, frozen=True):
     """Delete a finished attempt, whose markers are all written. If it has committed, remember its id."""
 
     type = 4
-    needs_level = ONCE_LEVEL
+    needs_level = 11
     transactional_id: str
 
 
@@ -235,7 +232,7 @@ class ExpireOnceIds(CommandStruct, frozen=True):
     """Forget the ids of ``log.once`` that were committed before this log time."""
 
     type = 5
-    needs_level = ONCE_LEVEL
+    needs_level = 11
     before_ms: int
 
 
@@ -243,7 +240,7 @@ class PackOnceIds(CommandStruct, frozen=True):
     """Pack this many committed ids of ``log.once``, oldest first, and forget their attempts."""
 
     type = 6
-    needs_level = PACKED_ONCE_IDS_LEVEL
+    needs_level = 12
     count: int
 
 
@@ -274,22 +271,10 @@ def decode_command(payload: Buffer) -> Command:
 class _Snapshot(SnapshotStruct, frozen=True):
     applied_index: int
     transactions: list[Transaction]
-
-
-class _OnceSnapshot(_Snapshot, frozen=True):
-    attempts: list[str]
-    once_digests: bytes
-    once_commits: bytes
-
-
-class _PackedSnapshot(_OnceSnapshot, frozen=True):
-    once_buckets: dict[int, bytes]
-
-
-_NEWER_SNAPSHOTS: Final[dict[int, type[_Snapshot]]] = {
-    _ONCE_SNAPSHOT_VERSION: _OnceSnapshot,
-    _PACKED_SNAPSHOT_VERSION: _PackedSnapshot,
-}
+    attempts: tuple[str, ...] = ()
+    once_digests: bytes = b""
+    once_commits: bytes = b""
+    once_buckets: dict[int, bytes] = msgspec.field(default_factory=dict)
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
@@ -524,14 +509,17 @@ class TransactionsState:
 
     def snapshot(self) -> bytes:
         """Encode the whole state for :meth:`restore`."""
-        common = self.applied_index, list(self.transactions.values())
-        if not self.once_id_count:  # Older releases can read this version.
-            return msgspec.msgpack.encode(_Snapshot(_SNAPSHOT_VERSION, *common))
         digests, commits, buckets = self.committed_once.encode()
-        once = *common, list(self.once_attempts), digests, commits
-        if not buckets:  # Release 1.5 can read this version. Ids are packed only from feature level 12.
-            return msgspec.msgpack.encode(_OnceSnapshot(_ONCE_SNAPSHOT_VERSION, *once))
-        return msgspec.msgpack.encode(_PackedSnapshot(_PACKED_SNAPSHOT_VERSION, *once, dict(buckets)))
+        snapshot = _Snapshot(
+            _SNAPSHOT_VERSION,
+            applied_index=self.applied_index,
+            transactions=list(self.transactions.values()),
+            attempts=tuple(self.once_attempts),
+            once_digests=digests,
+            once_commits=commits,
+            once_buckets=dict(buckets),
+        )
+        return msgspec.msgpack.encode(snapshot)
 
     @classmethod
     def restore(cls, data: Buffer) -> TransactionsState:
@@ -540,13 +528,13 @@ class TransactionsState:
         Raises:
             UnknownSnapshot: The data has an unknown version, or is not a snapshot of this state machine.
         """
-        state = decode_snapshot(data, _Snapshot, _SNAPSHOT_VERSION, _NEWER_SNAPSHOTS)
+        state = decode_snapshot(data, _Snapshot, oldest=2, newest=_SNAPSHOT_VERSION)
         restored = cls()
         restored.applied_index = state.applied_index
-        if isinstance(state, _OnceSnapshot):
-            restored.once_attempts = dict.fromkeys(state.attempts)
-            buckets = state.once_buckets if isinstance(state, _PackedSnapshot) else {}
-            restored.committed_once = CommittedOnceIds.decode(state.once_digests, state.once_commits, buckets)
+        restored.once_attempts = dict.fromkeys(state.attempts)
+        restored.committed_once = CommittedOnceIds.decode(
+            state.once_digests, state.once_commits, state.once_buckets
+        )
         # ``transactions`` must be ordered by last use, because the search for expired ids relies on that
         # order. Sort the entries here, because the snapshots of earlier releases store them in order of
         # creation.

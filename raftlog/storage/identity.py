@@ -21,7 +21,12 @@ NO_IDENTITY: Final = (
     "the file; check that the data directory is the right one and that its volume is mounted"
 )
 _MAGIC: Final = b"RLOGIDNT"
-_VERSION: Final = 2
+MAJOR_VERSION: Final = 2
+"""The major version of this release of raftlog."""
+_FILE_VERSIONS: Final = {1: 2, MAJOR_VERSION: 3}
+"""The version of the identity file for each major version of raftlog. A release rejects a file of a newer
+version than its own, so it cannot open a directory that has been upgraded.
+"""
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
@@ -61,6 +66,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
     """
     kafka_addresses: dict[int, tuple[str, int]] = {}
     """The last known (host, port) at which Kafka clients reach each broker, by broker id."""
+    major_version: int = 1
+    """The major version of raftlog that created the directory, or that last ran a broker in it.
+
+    ``raftlog recover`` leaves the value unchanged, because only a start may upgrade a directory.
+    """
 
     def __repr__(self) -> str:
         return (  # Leave out the secret.
@@ -77,8 +87,11 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
         return self.incarnation > 0 or (bool(self.survivors) and not self.recovering)
 
     def next_incarnation(self) -> Identity:
-        """Return the identity for the broker's next start, with the incarnation (epoch) increased by one."""
-        return msgspec.structs.replace(self, incarnation=self.incarnation + 1)
+        """Return the identity for the broker's next start, with the incarnation (epoch) increased by one.
+
+        Storing the result upgrades the directory to this major version.
+        """
+        return msgspec.structs.replace(self, incarnation=self.incarnation + 1, major_version=MAJOR_VERSION)
 
     def check_recovered(self) -> None:
         """Raise DataDirError if ``raftlog recover`` or a restore has not finished in this directory."""
@@ -143,7 +156,8 @@ async def find_identity(disk: Disk) -> Identity | None:
 
 def parse_identity(data: bytes) -> Identity:
     """Decode the content of an identity file. Raises DamagedData if it is corrupt."""
-    return decode_checked_as(Identity, magic=_MAGIC, version=_VERSION, data=data, path=IDENTITY_PATH)
+    version = _FILE_VERSIONS[MAJOR_VERSION]
+    return decode_checked_as(Identity, magic=_MAGIC, version=version, data=data, path=IDENTITY_PATH)
 
 
 async def store_identity(disk: Disk, identity: Identity) -> None:
@@ -160,4 +174,5 @@ async def store_identity(disk: Disk, identity: Identity) -> None:
 
 async def overwrite_identity(disk: Disk, identity: Identity) -> None:
     """Write the identity file of a running broker. The old file is not read, because it may be damaged."""
-    await disk.replace_file(IDENTITY_PATH, encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(identity)))
+    version = _FILE_VERSIONS[identity.major_version]
+    await disk.replace_file(IDENTITY_PATH, encode_checked(_MAGIC, version, msgspec.msgpack.encode(identity)))

@@ -21,7 +21,13 @@ from typing import Any, Self, TypeVar
 import uvloop
 
 from raftlog.api.log import Log
-from raftlog.broker.bootstrap.founding import FoundingPlan, choose_plan, found, startable_brokers
+from raftlog.broker.bootstrap.founding import (
+    FoundingPlan,
+    check_upgraded,
+    choose_plan,
+    found,
+    startable_brokers,
+)
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest, read_metadata_log
 from raftlog.broker.broker import Broker, BrokerPlace
@@ -62,6 +68,7 @@ class LocalCluster:
         users: maps user names to passwords. If there are any users, clients without the cluster's secret must
             log in.
         super_users: the names of users who may do everything, regardless of the access control lists.
+        upgrade: allow a ``data_dir`` that raftlog 1.x has written to be upgraded, which cannot be undone.
 
     Example::
 
@@ -79,12 +86,14 @@ class LocalCluster:
         tls: bool = False,
         users: Mapping[str, str] | None = None,
         super_users: Iterable[str] = (),
+        upgrade: bool = False,
     ) -> None:
         if brokers < 1:
             raise ValueError(f"a cluster must have at least one broker, got {brokers}")
         config = None if config is None else BrokerConfig.model_validate(config)
 
         self._broker_count = brokers
+        self._upgrade = upgrade
         self._is_data_dir_temporary = data_dir is None
         self.data_dir = Path(data_dir) if data_dir is not None else Path(tempfile.mkdtemp(prefix="raftlog-"))
         self._config = _with_kafka_port(config) if kafka else config
@@ -183,6 +192,7 @@ class LocalCluster:
                 broker_id: identity for broker_id, identity in identities.items() if identity is not None
             }
         self._plan = choose_plan("local", identities)
+        check_upgraded(filter(None, identities.values()), str(self.data_dir), upgrade=self._upgrade)
 
         logs = [await self._metadata_log(broker_id) for broker_id, identity in identities.items() if identity]
         newest_log = newest(logs)

@@ -61,7 +61,7 @@ class SimCluster:
     Attributes:
         work_seconds: how long a broker's loop is busy for each request, for each Raft message that it sends
             or receives, and for each replica that it opens or processes. With 0, work takes no time.
-        level: the highest feature level of brokers that start from now on, to simulate an earlier release.
+        level: the highest feature level of brokers that start from now on, to simulate another release.
             With 0, they are of the current release.
         zones: the zone of each broker that has one, by broker id.
         transient: the brokers on preemptible nodes.
@@ -298,7 +298,11 @@ def _of_release(broker_class: type[Broker], level: int) -> type[Broker]:
     release. If ``level`` is 0, return the class unchanged."""
     if not level:
         return broker_class
-    machine = type("EarlierMetadata", (MetadataState,), {"level_max": level})
+    machine = type(
+        "EarlierMetadata",
+        (MetadataState,),
+        {"level_min": min(level, MetadataState.level_min), "level_max": level},
+    )
     return type("EarlierBroker", (broker_class,), {"metadata_machine": machine})
 
 

@@ -51,7 +51,7 @@ class ArchiveSteps:
 
     def possible(self) -> dict[str, Callable[[], None]]:
         """Return the steps that can be taken now."""
-        if not self._site.uses_archive:
+        if not self._site.profile.has_archive:
             return {}
         return {
             "set the store's clock back": self._set_clock_back,

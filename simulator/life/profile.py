@@ -36,8 +36,8 @@ ARCHIVE_STEPS: Final = {
 """The weights of the steps that need an archive. "restore from a damaged archive" ends the run."""
 LIVES: Final = 0.15
 """The fraction of simulations that first take a separate cluster through administrative steps."""
-OLD_LEVELS: Final = (1, 4)
-"""Feature levels of earlier releases."""
+OLD_LEVEL: Final = 12
+"""The last feature level of the previous major version."""
 
 
 @dataclass(frozen=True)
@@ -78,7 +78,7 @@ def any_life(seed: int) -> LifeProfile:
         steps=rng.randint(4, 9),
         weights={name: each * rng.choice([0.3, 1.0, 3.0]) for name, each in (STEPS | ARCHIVE_STEPS).items()},
         has_archive=rng.random() < 0.6,
-        level=rng.choice(OLD_LEVELS) if rng.random() < 0.3 else 0,
+        level=OLD_LEVEL if rng.random() < 0.3 else 0,
         has_interval=rng.random() < 0.3,
         trouble=rng.choice([0.0, 0.5, 0.9]),
         replace_after_ms=rng.choice([5_000, 30_000]),

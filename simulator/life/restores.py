@@ -45,7 +45,7 @@ class Restores:
 
     def possible(self) -> dict[str, Callable[[], None]]:
         """Return the steps that can be taken now."""
-        if not self._site.uses_archive:
+        if not self._site.profile.has_archive:
             return {}
         return {
             "total loss": self._lose_all,

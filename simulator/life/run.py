@@ -66,7 +66,7 @@ class Life:
         with hurried(UPKEEP):
             self.site.found()
             self._programs.begin()
-            if self.site.uses_archive:
+            if self.site.profile.has_archive:
                 self._steps.use_archive()
             for number in range(self._profile.steps):
                 if first + number not in skip and not self._restores.is_damaged:

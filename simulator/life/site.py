@@ -156,12 +156,6 @@ class Site:
         """Direct access to the cluster's folder in its archive, without simulated requests."""
         return ArchiveWatch(self.cluster.store, self._folder_at(self._config.archive))
 
-    @property
-    def uses_archive(self) -> bool:
-        """Whether the cluster uses an archive. A cluster of an earlier release does not until it is
-        upgraded."""
-        return self.profile.has_archive and not self.cluster.level
-
     def _removed(self, path: str) -> None:
         self.cluster.invariants.removed_from_archive(path)
         if cut := self.archive.needed_by(path):
@@ -284,7 +278,7 @@ class Site:
 
     def shut_down(self) -> None:
         """Shut the cluster down as ``raftlog shutdown`` does when no program is connected."""
-        if self.uses_archive:
+        if self.profile.has_archive:
             began_s = self.time()
             shut_down(self.cluster, self.bucket)
             self.saved_s = began_s

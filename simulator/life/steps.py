@@ -10,9 +10,8 @@ from typing import Final
 
 from raftlog import aio
 from raftlog.errors import UnknownTopic
-from raftlog.state.metadata import FEATURE_LEVEL_MAX
+from raftlog.state.metadata import FEATURE_LEVEL_MIN
 from simulator.checks.observed_state import Violation
-from simulator.environment.sim_cluster import broker_name
 from simulator.life.programs import (
     EVENTS,
     FLUSH_INTERVAL_S,
@@ -169,27 +168,19 @@ class Steps:
         self._programs.start()
 
     def _upgrade(self) -> None:
-        """Restart one broker after another with this release, and raise the feature level."""
-        site, cluster = self._site, self._site.cluster
-        cluster.level = 0
-        for broker_id in site.random.sample(site.brokers, len(site.brokers)):
-            cluster.stop_broker(broker_id)
-            cluster.start_broker(broker_id)
-            cluster.run(cluster.brokers[broker_id].ready(), node=broker_name(broker_id))
-        # Brokers that were removed must first disappear from the metadata.
-        site.comes(self._are_all_upgraded, PATIENCE_S)
-        self._trouble.maybe()
-        level = site.ask(lambda log: log.upgrade())
-        if level != FEATURE_LEVEL_MAX:
-            raise Violation(
-                f"upgrade: the feature level is {level} after the upgrade, expected the highest level"
-            )
-        if site.uses_archive:
-            self.use_archive()
+        """Stop all brokers and start them with this release, which raises the feature level by itself."""
+        site = self._site
+        self._trouble.wait()
+        site.note("  all are stopped")
+        site.end(site.cluster.stop_broker)
+        site.cluster.level = 0
+        self._start()
+        if not site.comes(self._is_upgraded, PATIENCE_S):
+            raise Violation(f"upgrade: the cluster has not reached feature level {FEATURE_LEVEL_MIN}")
 
-    def _are_all_upgraded(self) -> bool:
+    def _is_upgraded(self) -> bool:
         image = self._site.controllers.image
-        return image is not None and all(each.level == FEATURE_LEVEL_MAX for each in image.brokers.values())
+        return image is not None and image.feature_level == FEATURE_LEVEL_MIN
 
     def use_archive(self) -> None:
         """Create the topic with ``flush="archive"``, start its writer, and wait for a cluster snapshot in the

@@ -197,22 +197,6 @@ def test_slow_heartbeats_keep_their_interval_with_an_odd_number_of_rounds(monkey
 
 
 @pytest.mark.slow
-def test_brokers_stay_fully_connected_while_one_runs_an_earlier_release(monkeypatch):
-    with closing(SimCluster(1, 8)) as cluster:
-        cluster.level = 6
-        cluster.start()
-        cluster.level = 0
-        for broker_id in range(8):
-            cluster.loop.run_for(0.5)
-            assert len(connected(cluster)) == 28
-            cluster.stop_broker(broker_id)
-            cluster.start_broker(broker_id)
-            cluster.run(cluster.brokers[broker_id].ready(), node=broker_name(broker_id))
-        cluster.loop.run_for(3.0)
-        assert cluster.brokers[7].contacts.heartbeat_rates.keys() == voters(cluster)
-
-
-@pytest.mark.slow
 def test_metadata_votes_move_to_stable_nodes_in_all_zones_and_off_absent_brokers():
     with closing(SimCluster(1, 12)) as cluster:
         cluster.transient = {0, 1, 2, 7}

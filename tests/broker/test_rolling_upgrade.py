@@ -79,7 +79,7 @@ class Rolling(Host):
 
         class Two(self.one):  # type: ignore[name-defined, misc]
             metadata_machine = State2
-            rpc_versions = (1, 2)
+            rpc_versions = (2, 3)
 
             def __init__(self, *arguments: Any) -> None:
                 super().__init__(*arguments)
@@ -168,7 +168,7 @@ def test_a_rolling_upgrade_succeeds_while_a_producer_writes(host: Rolling) -> No
             answer = host.upgrade()
             assert (answer.level, min(answer.known.values())) == (FEATURE_LEVEL_MAX, FEATURE_LEVEL_MAX)
             host.wait(lambda broker_id=broker_id: len(host.versions(broker_id)) == 2)
-            expected = {other: 2 if other < broker_id else 1 for other in range(3) if other != broker_id}
+            expected = {other: 3 if other < broker_id else 2 for other in range(3) if other != broker_id}
             assert host.versions(broker_id) == expected
         sent = writer.sent
         host.wait(lambda sent=sent: writer.sent > sent + 20)
@@ -182,7 +182,7 @@ def test_a_rolling_upgrade_succeeds_while_a_producer_writes(host: Rolling) -> No
     assert [host.salute(each) for each in range(3)] == [1, 2, 3]
     check_records(host, writer.stop())
     host.wait(lambda: all(host.metadata(each).machine == host.metadata(0).machine for each in range(3)))
-    assert {version for each in range(3) for version in host.versions(each).values()} == {2}
+    assert {version for each in range(3) for version in host.versions(each).values()} == {3}
 
 
 def test_after_the_upgrade_an_old_release_is_refused(host: Rolling) -> None:
@@ -316,7 +316,7 @@ def test_a_topic_with_settings_of_a_newer_release_does_not_block_other_topics(ho
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("versions", [(2, 2), (3, 5)])
+@pytest.mark.parametrize("versions", [(1, 1), (3, 5)])
 def test_brokers_without_a_common_rpc_version_do_not_talk(host: Rolling, versions: tuple[int, int]) -> None:
     class Far(host.one):  # type: ignore[name-defined, misc]
         rpc_versions = versions

@@ -11,9 +11,8 @@ def make_deployments():
     """Return a function that starts a simulated broker with a deployment supervisor and a fake Ray."""
     made = []
 
-    def make(seed=0, level=0):
+    def make(seed=0):
         cluster = SimCluster(seed, 1)
-        cluster.level = level
         cluster.start()
         cluster.loop.on_step = None  # the brokers' invariants are not the subject, and checking them is slow
         made.append(Deployments(cluster, seed))

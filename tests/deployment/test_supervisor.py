@@ -10,7 +10,6 @@ from raftlog.errors import (
     ConfigError,
     DeployInProgress,
     DeploymentsUnavailable,
-    NeedsUpgrade,
     UnknownDeployment,
 )
 
@@ -359,11 +358,6 @@ def test_limits_are_checked_before_the_upload(running, monkeypatch):
     with pytest.raises(ConfigError, match="at most 8192"):
         running.start_deploy("x" * 9000)
     assert len(running.package_ids()) == 1
-
-
-def test_deployments_need_feature_level_nine(make_deployments):
-    with pytest.raises(NeedsUpgrade, match="need feature level 9, but the cluster runs at 8"):
-        make_deployments(level=8).start_deploy("works")
 
 
 @pytest.mark.slow

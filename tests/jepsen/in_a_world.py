@@ -30,7 +30,7 @@ def play(folder: Path, options: Options) -> Outcome:
     verdict = None
     with closing(World(folder, timetable.machines, isolated=options.isolated)) as world:
         try:
-            begin(world, timetable)
+            begin(world)
             world.say("Jepsen starts")
             with Workload(folder, options, [host.address for host in world.machines.hosts]) as workload:
                 workload.await_begin()

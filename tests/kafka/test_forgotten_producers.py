@@ -7,9 +7,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-import pytest
-
-from raftlog.errors import Busy, NeedsUpgrade, RaftlogError, UnknownProducer
+from raftlog.errors import Busy, RaftlogError, UnknownProducer
 from raftlog.kafka.producer_ids import should_retry_rejected_batch
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import encode_batch
@@ -56,8 +54,7 @@ def test_new_producer_does_not_lose_its_delayed_first_batch() -> None:
     assert replica.resumed == [(7, 2, 1)]
 
 
-@pytest.mark.parametrize(("error", "repeats"), [(NeedsUpgrade("level 1"), False), (Busy("wait"), True)])
-def test_forgotten_producer_is_rejected_while_it_cannot_resume(error: RaftlogError, repeats: bool) -> None:
-    replica = Replica(error)
+def test_forgotten_producer_is_rejected_while_it_cannot_resume() -> None:
+    replica = Replica(Busy("wait"))
     assert replica.refuses(5)
-    assert replica.refuses(5) is repeats
+    assert replica.refuses(5)

@@ -144,11 +144,10 @@ def test_first_release_data_migrates_from_open_access_to_tls_users_and_acls(tmp_
     """
     unpack("stopped", tmp_path)
     passwords = {"ann": "password of ann", "eve": "password of eve"}
-    with LocalCluster(brokers=3, data_dir=tmp_path, kafka=True) as cluster:
+    with LocalCluster(brokers=3, data_dir=tmp_path, kafka=True, upgrade=True) as cluster:
         log, counts = cluster.log, dict[str, int]()
         ours, open_to_all = native(log, "lz4"), kafka_client(cluster, "zstd")
         roll(cluster, ours, open_to_all)
-        log.upgrade()
 
         tls = {"security.protocol": "SSL", "ssl.ca.location": cluster.ca_file}
         encrypted = kafka_client(cluster, "none", **tls)

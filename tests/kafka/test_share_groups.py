@@ -15,7 +15,6 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, DamagedData
 from raftlog.kafka import share_fetch
 from raftlog.kafka.group_settings import check_setting
-from raftlog.state.metadata import MetadataState
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch
 from tests.broker.queues.queue_kit import Worker, describe, put
@@ -373,16 +372,6 @@ def test_group_settings_accept_the_values_of_kafka_4_3(
     for value in refused:
         with pytest.raises(ConfigError, match=name):
             check_setting(name, value)
-
-
-def test_settings_that_older_brokers_would_ignore_wait_for_the_upgrade(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", 6)
-    with World(1, config=BrokerConfig(kafka_port=9092)) as world:
-        set_group(world, share_delivery_count_limit="5", share_record_lock_duration_ms="15000")
-        with pytest.raises(AssertionError, match="needs feature level 7"):
-            set_group(world, share_delivery_count_limit="3")
 
 
 def test_new_leader_redelivers_the_records(world: World) -> None:

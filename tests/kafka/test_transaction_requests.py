@@ -12,7 +12,6 @@ import pytest
 from kio.schema.errors import ErrorCode
 from waiting import until
 
-from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.classic_groups import ClassicGroups
 from raftlog.errors import Busy
 from raftlog.kafka.apis import APIS
@@ -406,23 +405,6 @@ def test_old_versions_of_txn_offset_commit_get_a_code_that_their_clients_retry(
     assert producer.init() == ErrorCode.none
     assert producer.stage(1, 7) == ErrorCode.coordinator_not_available
     assert producer.stage(2, 7) == ErrorCode.coordinator_load_in_progress
-
-
-def test_before_an_upgrade_is_finished_only_newer_clients_write(
-    cluster: LocalCluster,
-    producer: Producer,
-    topic: str,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    monkeypatch.setattr(Broker, "feature_level", 1)
-    assert producer.init() == ErrorCode.none
-    assert producer.add_partitions() == [ErrorCode.unsupported_version] * 2
-    assert "raftlog upgrade" in caplog.text
-    assert producer.end(CLASSIC["end_txn"], commit=False) == ErrorCode.none
-    assert producer.send(KIP_890["produce"], b"v") == ErrorCode.none
-    assert producer.end(KIP_890["end_txn"]) == ErrorCode.none
-    assert committed(cluster, topic) == ([b"v"], 0)
 
 
 # -- tools ---------------------------------------------------------------------------------------------------

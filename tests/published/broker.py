@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import logging
 import os
 import random
@@ -24,19 +23,13 @@ import uvloop
 from raftlog.broker.broker import BrokerPlace
 from raftlog.broker.coordinators import transaction_coordinator
 from raftlog.broker.start import start_broker
+from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
+from raftlog.broker.tuning.open_files import raise_open_file_limit
 from raftlog.config import BrokerConfig
 from raftlog.errors import ForeignDataDir, RaftlogError
 from raftlog.net.network import real_runtime
 from raftlog.storage.real_disk import RealDisk
 from tests.published.host import Place
-
-# Upgrade tests run this module with earlier releases of raftlog, where these imports have other names.
-try:
-    from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
-    from raftlog.broker.tuning.open_files import raise_open_file_limit
-except ModuleNotFoundError:  # Fall back to the names that release 1.0 and earlier use.
-    from raftlog.broker.bootstrap.garbage import collect_rarely as raise_gc_thresholds
-    from raftlog.broker.bootstrap.open_files import raise_limit as raise_open_file_limit
 
 READY = "the broker is ready"
 EXIT_FAILED = 3
@@ -140,9 +133,3 @@ def main(
     except RaftlogError:
         logging.exception("the broker does not start")
         return EXIT_REFUSED
-
-
-if __name__ == "__main__":  # Brokers of other releases start here. See tests.published.processes.run_release.
-    place, data, address, port, delay_file, config, epochs = json.loads(sys.argv[1])
-    known = {name: value for name, value in config.items() if name in BrokerConfig.model_fields}
-    sys.exit(main(Place(**place), Path(data), address, port, Path(delay_file), known, epochs))

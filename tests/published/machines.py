@@ -20,7 +20,7 @@ from tests.published.broker import EXIT_REMOVED, READY
 from tests.published.broker import main as serve
 from tests.published.disk import Disk
 from tests.published.host import Host, IsolatedHost
-from tests.published.processes import Process, run_release
+from tests.published.processes import Process
 from tests.published.waiting import PATIENCE_S, until
 
 PORT: Final = 7400
@@ -51,8 +51,6 @@ class Machines:
         self.folder = folder
         self.hosts: list[Host] = []
         self.notes: list[str] = []
-        self.releases: dict[int, Path] = {}
-        """For each host that runs an older release, the folder with that release's code."""
         self.epoch_max: int | None = None
         """A reduced maximum for the epochs of transactional producers, or None for the default."""
         self.config = config
@@ -138,11 +136,7 @@ class Machines:
             log.touch()
             self._started_at[broker] = log.stat().st_size
             arguments = (host.place, host.data, host.address, PORT, host.sync_delay, config, self.epoch_max)
-            code = self.releases.get(broker)
-            if code is None:
-                self._brokers[broker] = Process(log, serve, *arguments)
-            else:
-                self._brokers[broker] = Process(log, run_release, code, serve.__module__, *arguments)
+            self._brokers[broker] = Process(log, serve, *arguments)
             if watched:
                 self._watched.add(broker)
         return not wait or self.is_ready(broker)

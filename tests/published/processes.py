@@ -6,16 +6,13 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import json
 import multiprocessing.forkserver
 import os
 import signal
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, NoReturn
-
-from tests.published.namespaces import ROOT
+from typing import Any, Final
 
 _DEATH_SIGNAL: Final = 1
 """PR_SET_PDEATHSIG (sys/prctl.h)."""
@@ -82,19 +79,6 @@ class Process:
         """Kill the process, and wait until it is gone."""
         self._process.kill()
         self._process.join()
-
-
-def run_release(code: Path, module: str, *arguments: Any) -> NoReturn:
-    """Replace this process with a module that imports raftlog from another release.
-
-    Args:
-        code: The folder that contains the release's package.
-        module: The test module to run. It receives the arguments as JSON.
-    """
-    os.chdir(code)  # `python -m` searches the current directory first.
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (code, ROOT)))}
-    command = [sys.executable, "-m", module, json.dumps(arguments, default=_as_json)]
-    os.execve(sys.executable, command, environment)
 
 
 def _as_json(value: object) -> object:

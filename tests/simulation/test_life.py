@@ -157,7 +157,7 @@ def test_failed_lifecycle_run_is_reported_with_its_minimal_steps(monkeypatch: py
 @pytest.mark.slow
 @pytest.mark.parametrize("step", [*STEPS, *ARCHIVE_STEPS])
 def test_each_step_keeps_what_was_acknowledged(step: str) -> None:
-    level = 4 if step == "upgrade" else 0
+    level = 12 if step == "upgrade" else 0
     life = LifeProfile(steps=2, weights={step: 1.0}, has_archive=True, level=level, trouble=1.0)
     result = live(only(life))
     assert result.faults[step]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import tracemalloc
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -55,24 +53,6 @@ def test_bytes_that_span_two_fields_are_not_taken_for_an_id():
     decoy = bytes(5) + kept + bytes(1)
     assert CommittedOnceIds.decode(b"", b"", {number: decoy}).find("x") is None
     assert CommittedOnceIds.decode(b"", b"", {number: decoy + (7).to_bytes(6) + kept}).find("x").time_ms == 7
-
-
-@pytest.mark.slow
-def test_the_default_limit_takes_no_more_memory_than_the_one_for_unpacked_ids():
-    def bytes_per_id(packs):
-        sizes = []
-        for count in (20_000, 40_000):  # The difference leaves out what the buckets take in any case.
-            tracemalloc.start()
-            table = filled(count)
-            if packs:
-                table.pack(count)
-                table = table.copy()  # A dict keeps its size when it is emptied.
-            sizes.append(tracemalloc.get_traced_memory()[0])
-            tracemalloc.stop()
-        return (sizes[1] - sizes[0]) / 20_000
-
-    config = BrokerConfig()
-    assert config.once_ids_max * bytes_per_id(True) < config.unpacked_once_ids_max * bytes_per_id(False)
 
 
 def test_a_follower_accepts_a_snapshot_with_the_most_ids_that_are_allowed():

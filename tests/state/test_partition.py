@@ -301,10 +301,3 @@ def test_the_offsets_of_compaction_never_decrease_and_survive_a_snapshot(group: 
     restored = PartitionState.restore(group.state.snapshot())
     assert restored.compacted == group.state.copy().compacted == NoteCompaction(9, 4)
     assert restored == group.state
-
-
-def test_without_volumes_a_snapshot_is_one_that_older_releases_read(group: Group) -> None:
-    group.produce(3)
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == 2
-    group.command(SetVolumes((volume(0, 3),)))
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == 3

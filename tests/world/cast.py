@@ -33,7 +33,6 @@ class Part:
         arguments: The role's arguments.
         counts: The kind of event that shows its progress, or "" if its progress is not checked.
         writes: Whether it is a writer. Writers are stopped first, so that the other clients can catch up.
-        is_new: Whether it needs a feature that older releases lack, or triggers a known bug of theirs.
     """
 
     name: str
@@ -41,7 +40,6 @@ class Part:
     arguments: Mapping[str, Any]
     counts: str = ""
     writes: bool = False
-    is_new: bool = False
 
 
 def parts(servers: str, folder: Path) -> list[Part]:
@@ -53,17 +51,17 @@ def parts(servers: str, folder: Path) -> list[Part]:
     """
     kafka: dict[str, Any] = {"servers": servers}
 
-    def writer(name: str, role: str, is_new: bool = False, **arguments: Any) -> Part:
-        return Part(name, role, arguments, "acknowledged", writes=True, is_new=is_new)
+    def writer(name: str, role: str, **arguments: Any) -> Part:
+        return Part(name, role, arguments, "acknowledged", writes=True)
 
     return [
         writer("writer", "plain_clients.writer", rate=15),
         writer("orders-writer", "plain_clients.writer", topic="orders", rate=15),
         writer("table-writer", "keyed_clients.writer", topic="table", rate=20),
         writer("kafka-writer", "kafka_clients.writer", rate=10, **kafka),
-        writer("late-writer", f"{CLIENTS}.latest.writer", is_new=True, topic="late"),
-        writer("tasks-writer", f"{CLIENTS}.tasks.putter", is_new=True, topic="tasks"),
-        writer("shared-writer", f"{CLIENTS}.tasks.putter", is_new=True, topic="shared", group="shared"),
+        writer("late-writer", f"{CLIENTS}.latest.writer", topic="late"),
+        writer("tasks-writer", f"{CLIENTS}.tasks.putter", topic="tasks"),
+        writer("shared-writer", f"{CLIENTS}.tasks.putter", topic="shared", group="shared"),
         Part(
             "transactions",
             "transaction_clients.transactions",
@@ -78,7 +76,7 @@ def parts(servers: str, folder: Path) -> list[Part]:
             "committed",
             writes=True,
         ),
-        Part("remaker", f"{CLIENTS}.remade.remaker", {"topic": "again"}, "found", writes=True, is_new=True),
+        Part("remaker", f"{CLIENTS}.remade.remaker", {"topic": "again"}, "found", writes=True),
         Part("impatient", f"{CLIENTS}.impatient.writer", {"topics": ("t", "quick")}, writes=True),
         Part("reader", "plain_clients.reader", {}, "read"),
         Part("auto-member", f"{CLIENTS}.impatient.member", {"topic": "orders", "group": "auto"}),
@@ -88,7 +86,7 @@ def parts(servers: str, folder: Path) -> list[Part]:
         Part("table-reader", "keyed_clients.table_reader", {"topic": "table", "pause_s": 15}),
         Part("follower", f"{CLIENTS}.following.follower", {"topic": "table"}),
         *(
-            Part(name, f"{CLIENTS}.latest.member", {"topic": "late", "group": "late"}, is_new=True)
+            Part(name, f"{CLIENTS}.latest.member", {"topic": "late", "group": "late"})
             for name in ("late-member", "late-member-b")
         ),
         Part(
@@ -110,7 +108,6 @@ def parts(servers: str, folder: Path) -> list[Part]:
                 f"worker{each}",
                 f"{CLIENTS}.tasks.worker",
                 {"topic": "tasks", "target": "done", "transactional_id": f"worker{each}"},
-                is_new=True,
             )
             for each in range(2)
         ),
@@ -118,7 +115,6 @@ def parts(servers: str, folder: Path) -> list[Part]:
             "sharer",
             f"{CLIENTS}.shares.sharer",
             {"topic": "shared", "group": "shared", **kafka},
-            is_new=True,
         ),
     ]
 

@@ -6,16 +6,12 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from raftlog.state.metadata import FEATURE_LEVEL_MAX
-from tests.published.commands import run
-from tests.published.namespaces import ROOT
 from tests.world import power, total_loss
 from tests.world.timetable import Epoch
 from tests.world.world import REPLICAS, World
@@ -50,9 +46,7 @@ def take_away(world: World, count: int) -> None:
 
     def is_empty() -> bool:
         cluster = world.describe()
-        # In older releases, a drained broker may remain a metadata voter until it is removed.
-        voters = () if world.is_new or cluster.metadata is None else cluster.metadata.replicas
-        return all(each.replicas <= (each.id in voters) for each in cluster.brokers if each.id in ids)
+        return all(not each.replicas for each in cluster.brokers if each.id in ids)
 
     world.insist("brokers cannot be drained", lambda: world.log.drain(ids))
     world.demand(f"the drained brokers {ids} keep replicas", is_empty)
@@ -155,39 +149,7 @@ def loss_of_everything(world: World, epoch: Epoch) -> None:
     total_loss.lose_all(world)
     total_loss.go_on(world, epoch.count)
     world.demand_topics()
-    world.enter(lambda _: True)
-
-
-def upgrade(world: World, epoch: Epoch) -> None:
-    """Upgrade from an older release, one broker at a time. One broker may be removed first."""
-    if epoch.count:
-        take_away(world, epoch.count)
-        world.demand_level("before an upgrade")
-    for machine in world.present:
-        world.demand_level("during an upgrade")
-        with world.alone():
-            del world.machines.releases[machine]
-            world.machines.stop(machine)  # The controller restarts the broker with the current code.
-    world.demand_level("after an upgrade")
-    world.demand("the feature level is not raised", lambda: world.log.upgrade() == FEATURE_LEVEL_MAX)
-    world.is_new = True
-    world.demand_topics()
-    world.enter(lambda part: part.is_new)
-
-
-def unpack(release: str, folder: Path) -> Path:
-    """Extract the code of an older release from git into a folder, and return that folder."""
-    folder.mkdir()
-    packed = subprocess.run(
-        ["git", "-C", str(ROOT), "archive", release, "raftlog"], capture_output=True, check=False
-    )
-    if packed.returncode:
-        raise RuntimeError(f"this clone does not have commit {release}: {packed.stderr.decode().strip()}")
-    archive = folder.with_suffix(".tar")
-    archive.write_bytes(packed.stdout)
-    run("tar", "-x", "-C", str(folder), "-f", str(archive))
-    archive.unlink()
-    return folder
+    world.enter()
 
 
 DO: Final[dict[str, Callable[[World, Epoch], None]]] = {
@@ -201,7 +163,6 @@ DO: Final[dict[str, Callable[[World, Epoch], None]]] = {
     "clock of the store": clock_of_the_store,
     "archive moved": archive_moved,
     "total loss": loss_of_everything,
-    "upgrade": upgrade,
 }
 AFTER_FAULTS: Final = frozenset({"stop and start", "power cut", "archive moved", "total loss"})
 """The changes that affect the whole cluster at once. They wait for the temporary faults to end, whereas other

@@ -67,12 +67,6 @@ TRIED: Final = (
         _TOPICS,
     ),
     Tried(
-        "An older release is replaced, broker by broker. One of them has left before, and stays away",
-        _of("etcd-io/etcd", 20967, kind="issues", who="etcd 3.6"),
-        "upgrade",
-        _TOPICS,
-    ),
-    Tried(
         "All disks are lost. Whoever has stored a position outside the log misses nothing afterwards",
         _of("etcd-io/etcd", 16028, kind="issues", who="etcd"),
         "total loss",

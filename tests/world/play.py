@@ -37,7 +37,7 @@ def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) 
         found: dict[str, Findings] = {}
         patience_s = PATIENCE_S
         try:
-            begin(world, timetable)
+            begin(world)
             live_through(world, timetable, last_begin)
             if isolated and not world.done[DEPOSED]:
                 world.broken.append("no network partition has cut off a leader")
@@ -56,12 +56,8 @@ def play(timetable: Timetable, minutes: float, folder: Path, *, isolated: bool) 
         world.close()
 
 
-def begin(world: World, timetable: Timetable) -> None:
-    """Start the brokers, with the release that the timetable names, and the clients."""
-    if timetable.release:
-        code = changes.unpack(timetable.release, world.folder / timetable.release)
-        world.machines.releases = dict.fromkeys(world.machines.brokers, code)
-        world.is_new = False
+def begin(world: World) -> None:
+    """Start the brokers and the clients."""
     world.begin()
     world.demand_progress("at the beginning")
 
@@ -70,12 +66,10 @@ def live_through(world: World, timetable: Timetable, last_begin: float) -> None:
     """Run the epochs in order.
 
     Args:
-        last_begin: The monotonic time after which no further epoch starts. The first epoch always runs, and
-            so does the one after an upgrade, so that a slow start cannot leave the current code untested.
+        last_begin: The monotonic time after which no further epoch starts. The first epoch always runs.
     """
-    required = 2 if timetable.release else 1
     for number, epoch in enumerate(timetable.epochs, 1):
-        if number > required and time.monotonic() > last_begin:
+        if number > 1 and time.monotonic() > last_begin:
             world.say(f"no time is left for the last {len(timetable.epochs) - number + 1} epochs")
             return
         world.say(f"{number}. {epoch}")

@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from tests.world import changes, faults
-from tests.world.timetable import CHANGES, END_S, FAULTS, FIRST, MACHINES_MAX, PARTITION, draw
+from tests.world.timetable import CHANGES, END_S, FAULTS, MACHINES_MAX, PARTITION, draw
 from tests.world.world import REPLICAS
 
 SEEDS = range(1, 200)
@@ -27,30 +27,19 @@ def test_there_are_always_as_many_machines_as_replicas(minutes: float) -> None:
         timetable = draw(seed, minutes)
         there = timetable.machines
         for epoch in timetable.epochs:
-            there += {"smaller": -epoch.count, "larger": epoch.count, FIRST: -epoch.count}.get(
-                epoch.change, 0
-            )
+            there += {"smaller": -epoch.count, "larger": epoch.count}.get(epoch.change, 0)
             if epoch.change == "total loss":
                 assert REPLICAS <= epoch.count <= there
                 there = epoch.count
-            assert epoch.change == FIRST or bool(epoch.count) == (epoch.change in COUNTED)
+            assert bool(epoch.count) == (epoch.change in COUNTED)
             assert REPLICAS <= there <= MACHINES_MAX, (seed, str(epoch))
-
-
-@pytest.mark.slow
-def test_an_upgrade_is_the_first_event_or_does_not_occur() -> None:
-    for seed in SEEDS:
-        timetable = draw(seed, 15)
-        kinds = [epoch.change for epoch in timetable.epochs]
-        assert (kinds[0] == FIRST) == bool(timetable.release)
-        assert FIRST not in kinds[1:]
 
 
 @pytest.mark.slow
 def test_a_fifteen_minute_timetable_includes_most_changes() -> None:
     for seed in SEEDS:
         timetable = draw(seed, 15)
-        kinds = {epoch.change for epoch in timetable.epochs} | {FIRST}
+        kinds = {epoch.change for epoch in timetable.epochs}
         assert len(CHANGES.keys() - kinds) <= 2, (seed, kinds)
         assert 0 < sum(CHANGES.get(epoch.change, 0) for epoch in timetable.epochs) <= 15 * 60 - END_S
 
@@ -70,7 +59,6 @@ def test_even_the_shortest_run_has_a_network_partition_in_every_epoch(minutes: f
         first = epochs[0].tracks[0][0]
         assert (first.kind, first.after_s) == (PARTITION, 0)
         assert all(PARTITION in [fault.kind for fault in epoch.tracks[0]] for epoch in epochs)
-        assert minutes < 5 or any(epoch.change != FIRST for epoch in epochs)
 
 
 def test_every_scheduled_event_has_an_implementation() -> None:

@@ -14,8 +14,6 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Final
 
-from tools.release.earlier import LAST_RELEASE
-
 MACHINES_MIN: Final = 3
 MACHINES_MAX: Final = 6
 
@@ -29,11 +27,8 @@ CHANGES: Final = {
     "clock of the store": 25,
     "archive moved": 30,
     "total loss": 50,
-    "upgrade": 90,
 }
 """The approximate duration of each change in seconds, including its checks."""
-FIRST: Final = "upgrade"
-"""A run that starts with an older release makes this change first. Other runs never make it."""
 PARTITION: Final = "network partition"
 FAULTS: Final = {
     "killed broker": 6,
@@ -85,7 +80,7 @@ class Epoch:
 
     Args:
         change: A key of ``CHANGES``, or "" for an epoch that has only faults.
-        count: The number of machines that the change adds or removes, or that are removed before an upgrade.
+        count: The number of machines that the change adds or removes.
             For a total loss, it is the size of the restored cluster.
         tracks: The sequence of faults of each track.
     """
@@ -105,16 +100,14 @@ class Timetable:
 
     Args:
         machines: The initial number of machines.
-        release: The commit of the release that the brokers start with, or "" for the current code.
         epochs: The epochs in order.
     """
 
     machines: int
-    release: str
     epochs: tuple[Epoch, ...]
 
     def __str__(self) -> str:
-        begin = f"{self.machines} machines{f', release {self.release}' if self.release else ''}"
+        begin = f"{self.machines} machines"
         return "\n".join([begin, *(f"{number}. {epoch}" for number, epoch in enumerate(self.epochs, 1))])
 
 
@@ -127,11 +120,10 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
     """
     random = Random(seed)
     machines = random.randint(MACHINES_MIN, MACHINES_MAX)
-    release = random.choice(["", *RELEASES]) if FIRST in only else ""
     left_s = minutes * 60 - END_S
     epochs: list[Epoch] = []
     there = machines
-    for change in _changes(random, only - {FIRST}, FIRST if release else ""):
+    for change in _changes(random, only):
         left_s -= CHANGES.get(change, 30)
         if epochs and left_s < 0:
             break
@@ -140,15 +132,13 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
             count = random.randint(1, there - MACHINES_MIN) if there > MACHINES_MIN else 0
         elif change == "larger":
             count = min(random.randint(1, 2), MACHINES_MAX - there)
-        elif change == FIRST:
-            count = min(1, there - MACHINES_MIN)
         elif change == "total loss":
             count = there = random.randint(MACHINES_MIN, there)
         # The cluster is already at its size limit, so resize it in the other direction.
         if not count and change in ("smaller", "larger"):
             change = "larger" if change == "smaller" else "smaller"
             count = 2
-        there += {"smaller": -count, "larger": count, FIRST: -count}.get(change, 0)
+        there += {"smaller": -count, "larger": count}.get(change, 0)
         tracks = [list(_track(random, CHANGES.get(change, 30) * 0.6)) for _ in range(TRACKS)]
         partition = _fault(random, PARTITION)
         if epochs:
@@ -157,16 +147,11 @@ def draw(seed: int, minutes: float, only: frozenset[str] = frozenset(CHANGES)) -
             # Begin the run with a partition, while every broker still leads something that it must give up.
             tracks[0].insert(0, replace(partition, after_s=0.0))
         epochs.append(Epoch(change, count, tuple(map(tuple, tracks))))
-    return Timetable(machines, release, tuple(epochs))
+    return Timetable(machines, tuple(epochs))
 
 
-RELEASES: Final = (LAST_RELEASE, "f9fe226")
-
-
-def _changes(random: Random, among: frozenset[str], first: str) -> Iterator[str]:
+def _changes(random: Random, among: frozenset[str]) -> Iterator[str]:
     """Yield changes forever. Each change occurs once before any is repeated."""
-    if first:
-        yield first
     while True:
         yield from random.sample(["", *sorted(among)], len(among) + 1)
 

@@ -99,8 +99,6 @@ class World:
         """
         self.done: Counter[str] = Counter()
         """Counts the changes that have started and the faults that have finished."""
-        self.is_new = True
-        """Whether the cluster supports all features of the current release."""
         self._log: Log | None = None
         self.controlling = threading.RLock()
         """Hold this lock while stopping or restarting the controller."""
@@ -301,7 +299,7 @@ class World:
             self.machines.start(machine, wait=False, watched=False)
         self.control.begin()
         self.demand_topics()
-        self.enter(lambda part: self.is_new or not part.is_new)
+        self.enter()
 
     def demand_topics(self) -> None:
         """Create the topics that do not exist yet."""
@@ -316,11 +314,11 @@ class World:
 
         self.insist("topics cannot be made", make)
 
-    def enter(self, who: Callable[[Any], bool]) -> None:
-        """Start the clients for which ``who`` returns True. Start the group with
+    def enter(self) -> None:
+        """Start the clients. Start the group with
         ``auto_offset_reset="latest"`` before the writers, so that it must receive every record.
         """
-        chosen = [part for part in parts(self.servers, self.folder) if who(part)]
+        chosen = list(parts(self.servers, self.folder))
         early = [part for part in chosen if part.name.startswith(MEMBER_OF_LATE)]
         self.cast.begin(early)
         if early:

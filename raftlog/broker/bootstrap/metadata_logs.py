@@ -55,8 +55,6 @@ class MetadataLog(msgspec.Struct, frozen=True):
     """Maps each replica id of the metadata group to the id of its broker."""
     left: tuple[int, ...] = ()
     """The ids of the brokers that were removed from the cluster."""
-    level: int = 1
-    """The cluster's feature level."""
     archive: str = ""
     """The URL of the cluster's archive."""
     archive_flush_topics: tuple[str, ...] = ()
@@ -151,7 +149,6 @@ async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredR
         votes=may_vote,
         hosts=hosts,
         left=departed_brokers,
-        level=image.feature_level,
         archive=image.archive,
         archive_flush_topics=image.archive_flush_topics(),
         previous_archive=previous_archive,

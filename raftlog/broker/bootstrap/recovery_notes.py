@@ -1,8 +1,7 @@
 """Writes a file to the surviving disks that says which data a forced recovery (``raftlog recover``) has lost.
 
 A disk that was believed to be lost may come back later. The health check then uses the file to tell which
-records on that disk are missing from the cluster. Brokers never read the file, so earlier releases can still
-open the directory.
+records on that disk are missing from the cluster. Brokers never read the file.
 """
 
 from __future__ import annotations

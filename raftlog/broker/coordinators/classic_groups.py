@@ -38,7 +38,6 @@ from raftlog.state.groups import (
     ClassicGroup,
     ClassicMember,
     GroupsState,
-    PutClassicGroup,
 )
 from raftlog.state.transactions import Identity
 
@@ -59,9 +58,6 @@ _LOOP_STALL_THRESHOLD_MS: Final = 1_000
 
 Heartbeats may then still be unread, so sessions are renewed instead of expired.
 """
-
-
-_FEATURE_CHECK_COMMAND: Final = PutClassicGroup("", 0, ClassicGroup("", "", "", is_assigned=False))
 
 
 class ClassicGroups:
@@ -117,9 +113,7 @@ class ClassicGroups:
 
         Raises:
             GroupRefusal: The request is rejected.
-            NeedsUpgrade: The cluster's feature level does not support classic groups.
         """
-        self._replica.check_level(_FEATURE_CHECK_COMMAND)
         await self._take_turn(request.group_id)
         while self._is_mixed(request.group_id):
             decided = await self._handle_in_mixed_group(
@@ -337,11 +331,9 @@ class ClassicGroups:
     # -- groups of the other protocol ------------------------------------------------------------------------
 
     def _is_mixed(self, group_id: str) -> bool:
-        """Return True if the group has KIP-848 members and the feature level lets classic members join
-        them.
-        """
+        """Return True if the group has KIP-848 members, which classic members then join."""
         known = self._check_group(group_id).groups.get(group_id)
-        return known is not None and bool(known.members) and self._replica.allows_mixed_groups
+        return known is not None and bool(known.members)
 
     async def _handle_in_mixed_group(
         self, decide: Callable[[GroupsState, int, TopicView], Decision[Answer]]

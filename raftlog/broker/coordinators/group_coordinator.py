@@ -86,7 +86,7 @@ from raftlog.broker.coordinators.group_offsets import (
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, from_classic
 from raftlog.broker.coordinators.heartbeat_steps import Admitted, Heartbeat, Step, admit, advance
 from raftlog.broker.coordinators.silent_owners import SilentOwners
-from raftlog.errors import GroupNotEmpty, RaftlogError
+from raftlog.errors import RaftlogError
 from raftlog.net.rpc import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
@@ -103,7 +103,6 @@ from raftlog.state.groups import (
     Member,
     MemberState,
 )
-from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 BROKEN_SESSION_MS: Final = 1_000
 """The time left for a member whose connection broke to heartbeat on another connection."""
@@ -173,7 +172,6 @@ class GroupCoordinator:
         now_ms: int,
         view: TopicView,
         *,
-        allows_mixed_groups: bool = True,
         classic_member_ids: Collection[str] | None = None,
     ) -> Decision[list[Verdict]]:
         """Handle heartbeats of one group together, and return a verdict on each.
@@ -183,8 +181,6 @@ class GroupCoordinator:
         Args:
             heartbeats: The heartbeats in the order of their arrival. No two may have the same member id or
                 instance id. While the group has only classic members, there must be just one heartbeat.
-            allows_mixed_groups: True if members of both protocols may share a group. Otherwise, at most one
-                heartbeat may have an instance id.
             classic_member_ids: The ids of a classic group's current members. See :func:`from_classic`.
 
         Raises:
@@ -195,7 +191,6 @@ class GroupCoordinator:
             staged,
             heartbeats[0].request,
             view,
-            allows_mixed_groups=allows_mixed_groups,
             classic_member_ids=classic_member_ids,
         )
         outcomes: list[Admitted | RaftlogError] = []
@@ -295,10 +290,6 @@ class GroupCoordinator:
         has_update = has_new_assignment or (session.is_waiting_for_owners and not is_waiting_for_owners)
         session.is_waiting_for_owners = is_waiting_for_owners
 
-        # An empty assignment is not reported as final while an owner is silent. Clients up to release 1.6
-        # begin no roll call, and end a bounded read as soon as an empty assignment is final. They would leave
-        # the records of a dead owner unread.
-        is_assignment_final = is_assignment_final and (bool(member.assigned) or not is_waiting_for_owners)
         # Make a member that is waiting for other members heartbeat more often. An UNREVOKED member is not
         # waiting: it has to give up partitions itself, and heartbeats as soon as it has.
         if member.state != MemberState.UNREVOKED and (is_waiting_for_owners or not is_assignment_final):
@@ -310,7 +301,7 @@ class GroupCoordinator:
             assigned=member.assigned if has_new_assignment or admitted.heartbeat.wants_assignment else None,
             heartbeat_ms=interval_ms,
             in_place=is_assignment_final,
-            silent_owners=silent if request.roll_call else (),
+            silent_owners=silent,
         )
         has_changed = member is not update.group.members.get(member.member_id)
         return Verdict(response, has_update, has_changed)
@@ -327,12 +318,9 @@ class GroupCoordinator:
             session.roll_call = request.roll_call
             session.roll_call_arrival = session.last_arrival
 
-        # Older clients begin no roll call, so the owners are also looked up for any member without
-        # partitions. Such a member gets no list, and one owner shows whether it has to wait.
-        if request.roll_call or not member.assigned:
-            owners_max = _SILENT_OWNERS_MAX if request.roll_call else 1
-            return tuple(islice(owners.find(member, session.roll_call_arrival), owners_max))
-        return ()
+        if not request.roll_call:
+            return ()
+        return tuple(islice(owners.find(member, session.roll_call_arrival), _SILENT_OWNERS_MAX))
 
     def _begin_group_update(
         self,
@@ -340,7 +328,6 @@ class GroupCoordinator:
         request: GroupHeartbeatRequest,
         view: TopicView,
         *,
-        allows_mixed_groups: bool,
         classic_member_ids: Collection[str] | None,
     ) -> GroupUpdate:
         """Start an update of the request's group. If a member is joining a classic group, convert the
@@ -349,14 +336,6 @@ class GroupCoordinator:
         classic = staged.classic.get(request.group_id)
         if classic is None or not classic.members or request.member_epoch != JOIN_EPOCH:
             return GroupUpdate.of(staged, request.group_id)
-        if not allows_mixed_groups:
-            raise GroupNotEmpty(
-                f"cannot join with the KIP-848 protocol: group {request.group_id!r} has "
-                f"{len(classic.members)} members that use Kafka's classic protocol, and a group cannot mix "
-                "the two protocols until you run "
-                f"{shell_command('raftlog upgrade', cluster=UNKNOWN_CLUSTER)}",
-                members=sorted(classic.members),
-            )
         update = from_classic(staged, request.group_id, view, classic_member_ids)
         update.assignor = request.assignor
         return update

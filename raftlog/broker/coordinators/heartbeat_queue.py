@@ -43,14 +43,13 @@ class HeartbeatQueue:
         waiting = self._by_group.setdefault(heartbeat.request.group_id, deque())
         waiting.append(WaitingHeartbeat(heartbeat, done))
 
-    def take_batch(self, *, is_single: bool, allows_several_static: bool) -> list[WaitingHeartbeat]:
+    def take_batch(self, *, is_single: bool) -> list[WaitingHeartbeat]:
         """Remove and return the oldest heartbeats of the next group, as many as one decision can handle.
 
         A batch ends before a second heartbeat of the same member, so the heartbeats keep their order.
 
         Args:
             is_single: Whether to return only one heartbeat.
-            allows_several_static: Whether more than one heartbeat may have an instance id.
         """
         group_id = self.next_group_id
         waiting = self._by_group.pop(group_id)
@@ -64,7 +63,7 @@ class HeartbeatQueue:
             if request.member_id in member_ids:
                 break
             if heartbeat.instance_id is not None:
-                if heartbeat.instance_id in instance_ids or (instance_ids and not allows_several_static):
+                if heartbeat.instance_id in instance_ids:
                     break
                 instance_ids.add(heartbeat.instance_id)
                 size += len(heartbeat.instance_id)

@@ -68,11 +68,9 @@ class TimeReports:
             status for status, reported_at in self._reports_by_worker.values() if now - reported_at < RECENT_S
         ]
         total = sum((time.late for time in partitions), LateRecords())
-        # Workers of release 1.4 count only for themselves, and not for each partition.
-        late_count = total.count or sum(status.late for status, _ in self._reports_by_worker.values())
         return TimeStatus(
             partitions=partitions,
-            late=late_count,
+            late=total.count,
             recent_records=sum(status.recent_records for status in recent),
             recent_late=sum(status.recent_late for status in recent),
             recent=sum((status.recent for status in recent), LateRecords()),

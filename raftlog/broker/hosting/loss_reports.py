@@ -32,11 +32,9 @@ from raftlog.record.consents import (
     skip_report,
 )
 from raftlog.record.control import ANY_PRODUCER_ID
-from raftlog.record.feature_levels import CONSENTS_LEVEL, LOSSES_LEVEL
-from raftlog.record.losses import DAMAGED
 from raftlog.record.runs import Runs
 from raftlog.state.aborted import UnmarkedAbort
-from raftlog.state.metadata_commands import ChangeKnownLosses, StoreLoss
+from raftlog.state.metadata_commands import ChangeKnownLosses
 from raftlog.storage.segments.segment import batch_fields
 
 logger = logging.getLogger("raftlog.broker")
@@ -62,17 +60,13 @@ class LossReports:
         self._metadata = metadata
         self._replicas = replicas
         self._backoffs: dict[int, _Backoff] = {}
-        self._reported_before_upgrade: set[KnownLoss] = set()
-        """Below feature level 12, the metadata cannot say what has been reported. A report may then return
-        after a restart or an election, although it was acknowledged.
-        """
 
     async def review(self) -> None:
         """Report the new losses of the partitions that this broker leads, and remove the stored losses that
         no longer apply (have lapsed). A step that fails is repeated by the next call.
         """
         host = self._host
-        if host.feature_level < LOSSES_LEVEL or not host.is_in_contact_with_metadata_leader:
+        if not host.is_in_contact_with_metadata_leader:
             return
 
         for replica_id in self._backoffs.keys() - self._replicas.by_id.keys():
@@ -127,17 +121,9 @@ class LossReports:
             replica.unreported_skipped_ranges -= skipped
 
     async def _store_reports(self, new: list[tuple[KnownLoss, str]], wall_ms: int) -> None:
-        """Store each new loss with its report, in the form that the cluster's feature level allows."""
-        if new and self._host.feature_level >= CONSENTS_LEVEL:
-            # A loss that was reported before the upgrade gets no second report.
-            added = tuple((loss, "" if loss in self._reported_before_upgrade else text) for loss, text in new)
-            await self._metadata.call(ChangeKnownLosses(added, (), wall_ms))
-            self._reported_before_upgrade.difference_update(loss for loss, _ in new)
-        else:
-            unreported = [(loss, text) for loss, text in new if loss not in self._reported_before_upgrade]
-            for loss, report in unreported:
-                await self._metadata.call(StoreLoss(DAMAGED, report, 1, wall_ms))
-                self._reported_before_upgrade.add(loss)
+        """Store each new loss with its report."""
+        if new:
+            await self._metadata.call(ChangeKnownLosses(tuple(new), (), wall_ms))
 
     def _is_recheck_due(self, replica: AssignedReplica[Any], losses: object) -> bool:
         now_ms = self._host.now_ms()

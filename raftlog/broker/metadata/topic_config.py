@@ -9,57 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftlog.config import FLUSH_INTERVAL_MS_MAX, TopicConfig
-from raftlog.errors import Busy, ConfigError, NeedsUpgrade
+from raftlog.config import TopicConfig
+from raftlog.errors import Busy, ConfigError
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import SetTopicConfig
 
-LEVELS: Final[dict[str, int]] = {
-    "retention_ms": 1,
-    "retention_bytes": 1,
-    "segment_bytes": 1,
-    "max_message_bytes": 1,
-    "flush": 1,
-    "flush_interval_ms": 1,
-    "unclean_leader_election": 1,
-    "cleanup_policy": 2,
-    "delete_retention_ms": 2,
-    "max_compaction_lag_ms": 2,
-    "message_timestamp_type": 2,
-    "min_cleanable_dirty_ratio": 2,
-    "min_compaction_lag_ms": 2,
-    "segment_ms": 2,
-    "compression.gzip.level": 2,
-    "compression.lz4.level": 2,
-    "compression.type": 2,
-    "compression.zstd.level": 2,
-    "errors.deadletterqueue.group.enable": 6,
-    "file.delete.delay.ms": 2,
-    "flush.messages": 2,
-    "follower.replication.throttled.replicas": 2,
-    "index.interval.bytes": 2,
-    "leader.replication.throttled.replicas": 2,
-    "local.retention.bytes": 2,
-    "local.retention.ms": 2,
-    "message.timestamp.after.max.ms": 2,
-    "message.timestamp.before.max.ms": 2,
-    "min.insync.replicas": 2,
-    "preallocate": 2,
-    "remote.log.copy.disable": 2,
-    "remote.log.delete.on.disable": 2,
-    "remote.storage.enable": 2,
-    "segment.index.bytes": 2,
-    "segment.jitter.ms": 2,
-}
-"""The minimum feature level that each topic setting requires.
-
-A broker cannot run a topic that has a setting which it does not know. When you add a setting, therefore give
-it the feature level of the release that introduces it.
-"""
-_LONG_FLUSH_INTERVAL_FEATURE_LEVEL: Final = 2
-"""The minimum feature level for setting a topic's ``flush_interval_ms`` above ``FLUSH_INTERVAL_MS_MAX``."""
-_FLUSH_ARCHIVE_LEVEL: Final = 6
 _IMMUTABLE_SETTINGS: Final = {
     "segment_bytes": "all replicas of a partition must split its log into the same segments",
     "flush": "replicas must know after a power failure whether they may lack acknowledged records",
@@ -147,13 +102,11 @@ def plan_change(
     Raises:
         Busy: The cluster does not use its archive yet. See :func:`check_archive`.
         ConfigError, UnknownTopic: The change is invalid, or the topic does not exist.
-        NeedsUpgrade: Some brokers may not support the command or one of the settings.
     """
     command = SetTopicConfig(topic.topic_id, changed_config(topic, changes, replace))
     refusal = state.check(command)
     if refusal is not None:
         raise refusal
-    check_level(command.config, state.feature_level)
     check_archive(command.config, state, archive)
     return command
 
@@ -175,19 +128,3 @@ def check_archive(config: Mapping[str, Any], state: MetadataState, archive: str 
                 "cannot set flush='archive': the cluster does not use its archive yet; try again in a moment"
             )
         raise ConfigError("flush='archive' needs an archive: start the cluster with one")
-
-
-def check_level(config: Mapping[str, Any], level: int) -> None:
-    """Raise NeedsUpgrade if the settings need a higher feature level than ``level``."""
-    needed = {name: LEVELS[name] for name in config}
-    if config.get("flush_interval_ms", 0) > FLUSH_INTERVAL_MS_MAX:
-        needed["this flush_interval_ms"] = _LONG_FLUSH_INTERVAL_FEATURE_LEVEL
-    if config.get("flush") == "archive":
-        needed["flush='archive'"] = _FLUSH_ARCHIVE_LEVEL
-    for name, needed_level in needed.items():
-        if needed_level > level:
-            raise NeedsUpgrade(
-                f"{name} needs feature level {needed_level}; the cluster runs at {level}",
-                level=level,
-                needed=needed_level,
-            )

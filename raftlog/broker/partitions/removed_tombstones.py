@@ -19,8 +19,8 @@ from raftlog.state.partition import NoteCompaction
 def compaction_so_far(replica: RecordReplica) -> NoteCompaction:
     """Return the offsets up to which the partition has been compacted and its tombstones have been removed.
 
-    These offsets are not stored if the cluster's feature level is below 10. In that case the result is an
-    estimate, which assumes that every tombstone that is old enough has been removed.
+    A partition that was last compacted below feature level 10 has not stored these offsets. The result is
+    then an estimate, which assumes that every tombstone that is old enough has been removed.
     """
     machine = replica.machine
     settings = replica.settings

@@ -6,7 +6,6 @@ from typing import Final
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.net.rpc_losses import StoreLossRequest
-from raftlog.record.feature_levels import LOSSES_LEVEL
 from raftlog.record.losses import SKIPPED
 from raftlog.state.metadata import METADATA_TOPIC_ID
 from raftlog.state.partition import PartitionState
@@ -47,7 +46,6 @@ async def store_skipped_tombstones(host: PartitionHost, state: PartitionState, r
 
 
 async def _store(host: PartitionHost, counts: dict[str, int]) -> None:
-    if host.feature_level >= LOSSES_LEVEL:
-        for group, count in counts.items():
-            request = StoreLossRequest(group, SKIPPED, count)
-            await host.router.send_to_leader((METADATA_TOPIC_ID, 0), request, retry_for_s=_TIMEOUT_S)
+    for group, count in counts.items():
+        request = StoreLossRequest(group, SKIPPED, count)
+        await host.router.send_to_leader((METADATA_TOPIC_ID, 0), request, retry_for_s=_TIMEOUT_S)

@@ -23,7 +23,6 @@ from typing import Final, NamedTuple
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.config import TopicConfig
-from raftlog.record.feature_levels import QUEUE_COMPACTION_LEVEL
 from raftlog.record.gap import offsets_between
 from raftlog.record.runs import OFFSET_MAX, Runs
 from raftlog.record.volume import Volume
@@ -137,7 +136,7 @@ class QueueCompaction:
         expired, settings = self._expiry_offset_and_config
         kept_from = partition.check_serving().queues.kept_from
         is_held = kept_from is not None and kept_from < expired and settings == partition.settings
-        return expired if is_held and partition.host.feature_level >= QUEUE_COMPACTION_LEVEL else 0
+        return expired if is_held else 0
 
     def _queues_holding_retention(self) -> list[QueueState]:
         return [

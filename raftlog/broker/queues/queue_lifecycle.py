@@ -1,6 +1,6 @@
 """Proposes the commands that create, reset and delete a task queue in one partition.
 
-From feature level 8 on, such a change has two side effects. It begins a new *life*, which keeps the results
+Such a change has two side effects. It begins a new *life*, which keeps the results
 of the queue apart from earlier ones. It also removes a *placeholder* queue that is no longer needed. Both
 terms are defined in ``raftlog/state/queues.py``.
 """
@@ -30,7 +30,7 @@ def change_queue(replica: PartitionReplica, command: OpenQueue | DeleteQueue, do
     # exception is a queue that skips offsets: only a queue with a life records that it never had those tasks.
     skips_tasks = isinstance(command, OpenQueue) and max(command.start, staged.log_start) > 0
     begins_life = ends_life or command.group not in queues
-    if begins_life and (queues or skips_tasks) and host.feature_level >= BeginQueueLife.needs_level:
+    if begins_life and (queues or skips_tasks):
         replica.queue_command(BeginQueueLife(host.wall_ms()), ignore_result)
 
     replica.queue_command(command, done)

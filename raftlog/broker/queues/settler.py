@@ -20,7 +20,7 @@ from raftlog.broker.queues.task_table import TaskState, TaskTable
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import RaftlogError, TaskLost
 from raftlog.net.rpc import CommittedBefore
-from raftlog.net.rpc_queues import NO_LIFE, NO_WORKER
+from raftlog.net.rpc_queues import NO_WORKER
 from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.state.outbox import Result
 from raftlog.state.queues import (
@@ -28,7 +28,6 @@ from raftlog.state.queues import (
     SettleLostTasks,
     SettleTasks,
     SettleWithLabelledResults,
-    SettleWithResults,
     StageTasks,
 )
 from raftlog.state.task_ends import BeginQueuePeriod
@@ -250,10 +249,9 @@ class Settler:
         extended = self._extend_over_non_tasks(settlement.done)
         command = SettleTasks(self._group, extended.packed(), returned)
         if settlement.results:
-            # From feature level 8 on, results are labelled with the queue's *life*, which lasts from its
-            # creation or reset until the next reset.
-            command_type = SettleWithResults if self._pool.life == NO_LIFE else SettleWithLabelledResults
-            command = command_type(self._group, command.done, returned, tuple(settlement.results.items()))
+            command = SettleWithLabelledResults(
+                self._group, command.done, returned, tuple(settlement.results.items())
+            )
 
         try:
             # Append a timestamp entry first if the last one is too old, so that the approximate end time of
@@ -274,8 +272,7 @@ class Settler:
         """
         replica = self._replica
         wall_ms = self._replica.host.wall_ms()
-        is_supported = replica.host.feature_level >= BeginQueuePeriod.needs_level
-        if is_supported and self._queue.end_times.needs_new_period(wall_ms):
+        if self._queue.end_times.needs_new_period(wall_ms):
             command = BeginQueuePeriod(self._group, wall_ms, replica.check_leading().next_offset)
             replica.queue_command(command, ignore_result)
 
@@ -321,10 +318,7 @@ class Settler:
             (offset, queue.attempts(offset) + 1, 0) for offset in failed_tasks.without(exhausted).offsets()
         )
         if returned or exhausted:
-            # Only newer feature levels, at which a queue has a ``life``, can log that the cause was a lost
-            # worker.
-            counts_worker = reason == LOST_WORKER and self._pool.life != NO_LIFE
-            command_type = SettleLostTasks if counts_worker else SettleTasks
+            command_type = SettleLostTasks if reason == LOST_WORKER else SettleTasks
             command = command_type(self._group, exhausted.packed(), returned)
             try:
                 self._replica.queue_command(command, partial(self._on_attempts_counted, exhausted))

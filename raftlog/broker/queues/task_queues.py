@@ -48,11 +48,10 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.net.server import Reply, ServerConnection
-from raftlog.record.feature_levels import QUEUE_SETTINGS_LEVEL
 from raftlog.record.frame import Buffer
 from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
 from raftlog.record.runs import Runs
-from raftlog.state.queues import ConfigureQueue, OpenQueue, SettleWithResults
+from raftlog.state.queues import ConfigureQueue, OpenQueue
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -170,7 +169,7 @@ class TaskQueue:
             may_store_settings: False if the user may not give the queue the settings in the request.
 
         Raises:
-            NeedsUpgrade, ConfigError: the queue cannot be created.
+            ConfigError: the queue cannot be created.
         """
         session = self._renew_session(request, reply, rights)
         # Respond to the worker's previous request, if that is still waiting.
@@ -246,13 +245,11 @@ class TaskQueue:
         session.ordering = ordering
         session.settings = settings
 
-        is_storable = may_store and self._host.feature_level >= QUEUE_SETTINGS_LEVEL
-        # A worker may have sent these settings before the cluster's feature level allowed storing them.
-        # Unchanged settings are therefore stored too, if they would take precedence over the queue's current
-        # ones.
+        # The broker may not have been allowed to store these settings when the worker first sent them.
+        # Unchanged settings are therefore stored too, if they would take precedence over the current ones.
         if (
             settings is not None
-            and is_storable
+            and may_store
             and (has_changed or self._take_precedence(settings, replaces=False))
         ):
             self.configure(settings, replaces=False)
@@ -274,8 +271,8 @@ class TaskQueue:
     def _apply_requested_ordering(self) -> None:
         """Deliver tasks in the order that the connected workers request.
 
-        Workers that store settings agree on the order once they have adopted the newest ones. Workers of
-        release 1.0 may disagree, and then each kind of order is on if any of them requests it.
+        Workers that store settings agree on the order once they have adopted the newest ones. Other workers
+        may disagree, and then each kind of order is on if any of them requests it.
         """
         # A worker that has yet to adopt the newest settings (is outdated) has no say.
         orderings = [
@@ -662,7 +659,6 @@ class TaskQueue:
         where it is missing.
 
         Raises:
-            NeedsUpgrade: some brokers do not support queues.
             ConfigError: a partition has reached its limit of queues.
         """
         opened = []
@@ -1036,13 +1032,12 @@ class TaskQueue:
             poll.timer = None
         if not poll.reply.is_done:
             waited_ms = self._host.now_ms() - poll.since_ms
-            takes_results = self._host.feature_level >= SettleWithResults.needs_level
             response = TakeTasksResponse(
                 rows,
                 more=more,
                 gone=lost_workers,
                 waited_ms=waited_ms,
-                takes_results=takes_results,
+                takes_results=True,
                 settings=settings,
             )
             poll.reply.ok(response, frames)

@@ -11,9 +11,7 @@ neither                                   none. They connect if one of them has 
 ========================================= =================================================================
 
 Only the voters therefore have work that grows with the cluster. Two brokers may see different metadata, so
-each states in its heartbeats which rate it needs, and the higher rate wins. Releases below feature level 7
-expect to hear from every broker, and do not relay updates. While such a broker is registered, all brokers
-exchange heartbeats with all others.
+each states in its heartbeats which rate it needs, and the higher rate wins.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from raftlog.broker.replication.replica import Replica
 from raftlog.config import BrokerConfig
 from raftlog.net.rpc import HEARTBEAT_RATE_FULL, HEARTBEAT_RATE_MINIMAL, HEARTBEAT_RATE_REDUCED, NEVER
 from raftlog.raft.quorum import voter_ids
-from raftlog.record.feature_levels import SPARSE_HEARTBEATS_LEVEL
 from raftlog.state.metadata import MetadataState
 
 _REDUCED_RATE_PARTNERS_MIN: Final = 5
@@ -183,11 +180,10 @@ class Contacts:
         node = replica.node
         image = replica.machine
         hosts = replica.hosts
-        has_old_release = any(broker.level < SPARSE_HEARTBEATS_LEVEL for broker in image.brokers.values())
 
         # The rates are assigned from the lowest to the highest, so that the highest one that applies wins.
         needs: dict[int, int] = {}
-        if self._is_voter or has_old_release:
+        if self._is_voter:
             members = {hosts[replica_id] for replica_id in node.conf.members if replica_id in hosts}
             needs = dict.fromkeys(members | image.brokers.keys(), HEARTBEAT_RATE_MINIMAL)
         needs |= dict.fromkeys(voters, HEARTBEAT_RATE_MINIMAL)
@@ -195,10 +191,7 @@ class Contacts:
             needs |= dict.fromkeys(self._partition_partners, HEARTBEAT_RATE_REDUCED)
         else:
             needs |= dict.fromkeys(self._partition_partners, HEARTBEAT_RATE_FULL)
-        # Older releases expect to hear from every broker at the full rate.
-        if has_old_release:
-            needs = dict.fromkeys(needs, HEARTBEAT_RATE_FULL)
-        elif self._is_voter:
+        if self._is_voter:
             needs |= dict.fromkeys(voters, HEARTBEAT_RATE_FULL)
         needs.pop(self._own_broker_id, None)
         return needs

@@ -479,11 +479,6 @@ class BrokerLiveness:
 
         for broker_id in broker_ids:
             peer = self._peer_states.get(broker_id)
-            # A reluctant broker has an unreliable or damaged disk, and should lead only if no better broker
-            # can. Release 1.5 does not know ``reluctance``, but hands no leadership to a broker that is
-            # "full", so a reluctant broker calls itself full. The exception is a peer whose own disk is full,
-            # because that peer has to hand its leaderships to some broker.
-            declines_leadership = reluctance > 0 and not (peer is not None and peer.is_disk_full)
             answered_ms = 0
             if peer is not None:
                 answered_ms = peer.answered_until(handled_until_ms)
@@ -493,7 +488,7 @@ class BrokerLiveness:
             skipped_rounds = self._rounds_per_heartbeat[rate] - 1
             heartbeat = BrokerHeartbeat(
                 retired=retired,
-                full=store.should_hand_over or declines_leadership,
+                full=store.should_hand_over,
                 sent_ms=handled_until_ms,
                 answered_ms=answered_ms,
                 wanted=contacts.needed_rate(broker_id),
@@ -521,8 +516,7 @@ class BrokerLiveness:
 
         peer.last_heartbeat_ms = now_ms
         peer.is_silent = False
-        # A reluctant broker may call itself full although it has space (see ``_send_heartbeats``).
-        peer.is_disk_full = message.full and not message.reluctance
+        peer.is_disk_full = message.full
         peer.reluctance = message.reluctance
         if message.is_out_of_space:
             self.full_peers.add(broker_id)
@@ -560,8 +554,8 @@ class BrokerLiveness:
 
         ``is_first`` is True for the peer's first heartbeat after a start or a silence.
         """
-        # Use the peer's reported progress only if it is meaningful. An older release reports none, and a peer
-        # that does not receive this broker's messages will never respond.
+        # Use the peer's reported progress only if it is meaningful. A peer that does not receive this
+        # broker's messages will never respond.
         may_answer = message.sent_ms and peer.unacknowledged_for_ms < 2 * self._silence_timeout_ms
         answered_ms = message.answered_ms if may_answer else now_ms - self._silence_timeout_ms
         if message.pause_ms:

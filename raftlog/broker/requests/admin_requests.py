@@ -35,7 +35,6 @@ from raftlog.net.rpc_cluster import (
 )
 from raftlog.net.server import Reply
 from raftlog.record.consents import KnownLoss
-from raftlog.record.feature_levels import CONSENTS_LEVEL
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
@@ -152,7 +151,7 @@ class AdminRequests:
             value is not None and _UNCLEAN_LEADER_ELECTION in TopicConfig.names_of([name])
             for name, value in request.config.items()
         )
-        if topic is None or not sets_unclean_election or staged.feature_level < CONSENTS_LEVEL:
+        if topic is None or not sets_unclean_election:
             # The request accepts no losses, so the list of consents is empty.
             self._change_settings(request, [], reply)
             return

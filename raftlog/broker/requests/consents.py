@@ -56,7 +56,7 @@ def plan_consents(image: MetadataState, consents: Sequence[KnownLoss], wall_ms: 
 async def find_lasting_faults(router: LeaderRouter, topic: Topic) -> list[KnownLoss]:
     """Return a consent for each range of a topic that has been unreadable for ten minutes.
 
-    Scripts for release 1.5 accept such a loss by enabling ``unclean_leader_election``.
+    A user accepts such a loss by enabling ``unclean_leader_election``.
     """
 
     async def rows_of(broker_id: int) -> list[ReplicaRow]:

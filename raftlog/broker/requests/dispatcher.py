@@ -193,6 +193,8 @@ class RequestDispatcher:
         peer = connection.peer
         if self._broker.is_saving_for_shutdown and peer.role == "client":
             raise Busy("cannot connect: the cluster is being shut down")
+        if self._broker.image.awaits_lowest_level and peer.role == "client":
+            raise Busy("cannot connect: the cluster is being upgraded, which needs a majority of its brokers")
         if not connection.client.is_trusted and peer.role != "client":
             raise ProtocolError(
                 f"{connection.client.principal} may not connect as a {peer.role}: users can only "
@@ -499,7 +501,7 @@ class RequestDispatcher:
             metadata_leader=-1 if leader is None else leader,
             metadata_term=service.replica.node.term,
             state=state,
-            feature_level=image.feature_level,
+            feature_level=broker.feature_level,
         )
 
     def _create_topic(self, request: rpc.CreateTopicRequest, payload: memoryview, reply: Reply) -> None:

@@ -15,7 +15,6 @@ from raftlog.net.rpc import Empty
 from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
 from raftlog.net.server import Reply
 from raftlog.raft.types import Role
-from raftlog.record.feature_levels import LOSSES_LEVEL
 from raftlog.record.losses import CAUSES, SKIPPED, Loss
 from raftlog.record.worker_status import TEXT_CHARS_MAX
 from raftlog.state.losses import TOTAL_MAX
@@ -52,11 +51,9 @@ class LossRequests:
         }
 
     def listing(self) -> list[Loss] | None:
-        """Return the stored reports of data loss. Return None if this broker is not the metadata leader, or
-        the feature level is too low.
-        """
+        """Return the stored reports of data loss. Return None if this broker is not the metadata leader."""
         replica = self._host.metadata.replica
-        if replica.node.role is not Role.LEADER or replica.machine.feature_level < LOSSES_LEVEL:
+        if replica.node.role is not Role.LEADER:
             return None
         # Remember the reports that the client is about to see, so that ``_is_unseen`` can later tell whether
         # they have changed. Skip this while a new leader is still applying the log (``staged`` is None),

@@ -31,11 +31,10 @@ from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.archiving.cuts.cut_maker import CutMaker
 from raftlog.broker.hosting.host import CutMakerHost
 from raftlog.broker.requests.replies import respond_with
-from raftlog.errors import Busy, ConfigError, DataNotFound, NeedsUpgrade
+from raftlog.errors import Busy, ConfigError, DataNotFound
 from raftlog.net import rpc_points as rpc
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.server import Reply
-from raftlog.record.feature_levels import POINTS_LEVEL
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 from raftlog.util.units import format_duration
 
@@ -83,7 +82,7 @@ class PointRequests:
 
     def _check_supported(self) -> tuple[Archive, CutMaker]:
         """Return the archive and the object that takes its restore points. Raise if the cluster has no
-        archive, its feature level is too low, or another cluster has taken the archive over.
+        archive, or another cluster has taken the archive over.
         """
         broker = self._broker
         if broker.archive is None or broker.cut_maker is None:
@@ -91,13 +90,6 @@ class PointRequests:
                 "restore points need an archive, and this cluster has none",
                 hint="shut it down, and start it with "
                 f"{shell_command('raftlog start --archive URL', cluster=UNKNOWN_CLUSTER)}",
-            )
-        if broker.feature_level < POINTS_LEVEL:
-            raise NeedsUpgrade(
-                f"restore points need feature level {POINTS_LEVEL}, but the cluster runs at level "
-                f"{broker.feature_level}",
-                level=broker.feature_level,
-                needed=POINTS_LEVEL,
             )
         broker.check_archive_is_mine()
         return broker.archive, broker.cut_maker

@@ -51,7 +51,7 @@ def committed_only(
 
 
 def _name_producers(aborted: list[tuple[int, int, int]], buffers: list[Buffer]) -> list[tuple[int, int, int]]:
-    """Replace ``ANY_PRODUCER_ID`` with the producers in these log entries. Clients of 1.5 do not know that
+    """Replace ``ANY_PRODUCER_ID`` with the producers in these log entries. Kafka clients do not know that
     wildcard, and would deliver the records that it hides.
     """
     wildcards = [

@@ -62,7 +62,6 @@ class ScheduleRequests:
         staged = replica.check_serving()
         scheduler = self._scheduler_of(replica)
         command = SetSchedule(schedule, replica.host.wall_ms())
-        replica.check_level(command)
         # A broker that has just started or was frozen may not know that this topic was deleted. It must not
         # accept writes until it has caught up.
         replica.host.deleted_topics.check_current()

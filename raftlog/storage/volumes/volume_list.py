@@ -18,11 +18,8 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.segments.segment import replica_folder
 
 _MAGIC: Final = b"RLOGVOLS"
-_VERSION: Final = 1
-_BUNDLES_VERSION: Final = 2
-"""The file format version for a list of volumes that contains bundles (entries that stand for many volume
-files). Older releases reject this version, so they cannot mistake a bundle for a volume file.
-"""
+_VERSION: Final = 2
+"""Version 1 has the same layout, but never lists a bundle (an entry that stands for many volume files)."""
 
 
 def volume_list_path(replica_id: int) -> str:
@@ -43,11 +40,10 @@ async def load_volume_list(disk: Disk, replica_id: int) -> tuple[Volume, ...]:
         data = await disk.read_file(path)
     except FileNotFoundError:
         return ()
-    return decode_checked_as(tuple[Volume, ...], magic=_MAGIC, version=_BUNDLES_VERSION, data=data, path=path)
+    return decode_checked_as(tuple[Volume, ...], magic=_MAGIC, version=_VERSION, data=data, path=path)
 
 
 async def store_volume_list(disk: Disk, replica_id: int, volumes: tuple[Volume, ...]) -> None:
     """Replace the replica's list of volume files atomically and durably."""
-    version = _BUNDLES_VERSION if any(volume.is_bundle for volume in volumes) else _VERSION
-    data = encode_checked(_MAGIC, version, msgspec.msgpack.encode(volumes))
+    data = encode_checked(_MAGIC, _VERSION, msgspec.msgpack.encode(volumes))
     await disk.replace_file(volume_list_path(replica_id), data)

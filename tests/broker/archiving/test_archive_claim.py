@@ -18,7 +18,6 @@ from raftlog.errors import (
     ArchiveUnavailable,
     ConfigError,
     DataNotNew,
-    NeedsUpgrade,
 )
 from raftlog.state.metadata_commands import MoveArchive
 from simulator.environment.sim_cluster import broker_name
@@ -80,8 +79,6 @@ def test_a_different_archive_url_requires_a_valid_move_and_changes_nothing() -> 
         site.run(claim(site, take_over=True).move("sim://b", 0))
     with pytest.raises(ConfigError, match=r"that sim://c/sim/ lacks.*copy the folder first"):
         site.run(claim(site).move("sim://c", 0))
-    with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-        site.run(claim(site, level=6).move("sim://c", 0))
     assert site.store.objects == before
 
 

@@ -5,6 +5,7 @@ A bundle has two volumes here, and a list is shortened from its ninth entry on.
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 
 import msgspec
@@ -21,7 +22,6 @@ from raftlog.client.admin.health import archive as archive_rules
 from raftlog.client.admin.health import judge
 from raftlog.errors import CorruptBatch, DamagedData
 from raftlog.record.volume import Volume
-from raftlog.state.metadata import MetadataState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.checks.bundles import files_of
@@ -206,7 +206,7 @@ def test_a_topic_with_bundles_can_become_compacted():
 
 
 @pytest.mark.slow
-def test_a_long_list_is_reported_stops_growing_and_is_bundled_after_the_upgrade(monkeypatch):
+def test_a_long_list_is_reported_stops_growing_and_is_bundled_later(monkeypatch):
     monkeypatch.setattr(archiver, "LISTED_VOLUMES_MAX", 14)
     monkeypatch.setattr(archive_rules, "LISTED_VOLUMES_MAX", 14)
     monkeypatch.setattr(archive_rules, "LISTED_VOLUMES_WARNING", 12)
@@ -218,8 +218,8 @@ def test_a_long_list_is_reported_stops_growing_and_is_bundled_after_the_upgrade(
         )
         return [each.what for each in judge(cluster, [topic]).problems if each.kind == "volumes"]
 
-    with monkeypatch.context() as older:
-        older.setattr(MetadataState, "level_max", 9)
+    with monkeypatch.context() as before_bundles:
+        before_bundles.setattr(archiver, "bundle_old_volumes", lambda *_: asyncio.sleep(0))
         host = Bundled(local_retention_bytes=0)
         host.produce(40)
         host.loop.run_for(60.0)
@@ -229,8 +229,6 @@ def test_a_long_list_is_reported_stops_growing_and_is_bundled_after_the_upgrade(
         ]
         host.check()
     host.restart(0)
-    host.wait(lambda: host.leader.host.image.brokers[0].level > 9)
-    host.ask(lambda log: log.upgrade())
     host.wait(lambda: host.entries[-1].end_offset > 28 and len(host.entries) < 12)
     host.loop.run_for(10.0)
     assert problems() == []

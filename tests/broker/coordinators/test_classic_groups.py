@@ -10,7 +10,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 )
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.config import BrokerConfig
-from raftlog.errors import GroupNotEmpty, NeedsUpgrade, NotLeader
+from raftlog.errors import GroupNotEmpty, NotLeader
 from raftlog.net.rpc import DeleteOffsetsRequest
 from tests.broker.broker_kit import TOPIC
 from tests.broker.coordinators.coordination_kit import GROUP, ClassicWorld
@@ -93,15 +93,6 @@ def test_a_request_that_is_cancelled_leaves_no_member() -> None:
         joining.cancel()
         world.pass_time(0.01)
         assert classic.describe(world.group_replica(leader).machine, GROUP) == (Phase.EMPTY, None)
-
-
-@pytest.mark.slow
-def test_classic_groups_need_feature_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    with ClassicWorld() as world:
-        leader = world.broker(world.leader_at(world.group_place))
-        monkeypatch.setattr(leader.metadata.image, "feature_level", 1)
-        with pytest.raises(NeedsUpgrade, match="level 2"):
-            world.result(world.join())
 
 
 @pytest.mark.slow

@@ -16,7 +16,6 @@ from raftlog.broker.coordinators.transaction_enlistments import TransactionEnlis
 from raftlog.errors import (
     Busy,
     InvalidTransaction,
-    NeedsUpgrade,
     OutOfOrderSequence,
     ProducerFenced,
     RaftlogError,
@@ -333,17 +332,3 @@ def test_the_broker_enlists_partitions_for_newer_clients() -> None:
                 world.put(late, 2, b"late", transaction=NEW)
         assert world.read() == [b"0", b"0.", b"2", b"2."]
         assert len(world.read(isolation=READ_UNCOMMITTED)) == 6
-
-
-@pytest.mark.slow
-def test_below_feature_level_2_classic_producers_are_told_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    with ClassicWorld() as world:
-        for broker in world.cluster.brokers.values():
-            monkeypatch.setattr(type(broker), "feature_level", 1)
-        me = world.init()
-        with pytest.raises(NeedsUpgrade):
-            world.begin(me, 0)
-        world.put(me, 0, b"a", transaction=NEW)
-        world.end(me)
-        world.until_state("complete_commit")
-        assert world.read() == [b"a"]

@@ -364,20 +364,3 @@ def test_members_need_an_assignor_in_common() -> None:
             with pytest.raises(GroupRefusal) as caught:
                 world.result(Classic(world).ask_to_join(**protocols))
             assert caught.value.reason == "inconsistent_group_protocol"
-
-
-@pytest.mark.slow
-def test_groups_change_their_protocol_from_feature_level_4_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    with ClassicWorld(partitions=PARTITIONS) as world:
-        for broker in world.cluster.brokers.values():
-            monkeypatch.setattr(broker.metadata.image, "feature_level", 3)
-        one, native = Classic(world), Native(world)
-        one.join()
-        with pytest.raises(GroupNotEmpty, match="raftlog upgrade"):
-            native.beat()
-        one.leave()
-        native.beat()
-        one.member_id = ""
-        with pytest.raises(GroupRefusal) as caught:
-            one.join()
-        assert caught.value.reason == "inconsistent_group_protocol"

@@ -5,7 +5,6 @@ are not written yet.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
@@ -13,7 +12,7 @@ from raftlog.broker.coordinators import transaction_outcomes
 from raftlog.broker.coordinators.transaction_markers import TransactionMarkers
 from raftlog.broker.coordinators.transaction_outcomes import TransactionOutcomes
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
-from raftlog.errors import IncompatibleVersion, NotLeader, RaftlogError
+from raftlog.errors import NotLeader, RaftlogError
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
@@ -168,24 +167,6 @@ def test_an_unconfirmed_coordinator_is_retried_for_a_few_seconds(
             "a coordinator should report a committed transaction even if it cannot confirm that it still "
             "leads"
         )
-
-
-def test_brokers_of_an_older_release_cannot_report_outcomes(
-    world: CoordinatedWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Until those brokers are upgraded, the end offset includes only transactions whose markers are
-    written.
-    """
-
-    async def unknown(*_: Any) -> None:
-        raise IncompatibleVersion("no rpc has number 67 in raftlog 0.1.0")
-
-    monkeypatch.setattr(TransactionOutcomes, "answer", unknown)
-    me = begun(world)
-    world.end(me)
-    began = world.loop.time()
-    assert end(world) == 0
-    assert world.loop.time() - began < AT_ONCE_S
 
 
 @pytest.mark.slow

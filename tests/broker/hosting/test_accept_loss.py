@@ -17,10 +17,9 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.health import judge
 from raftlog.client.admin.topics import Admin
 from raftlog.controller.reconcile import Policy
-from raftlog.errors import ConfigError, NeedsUpgrade, TransactionAborted, UnknownTopic
+from raftlog.errors import ConfigError, TransactionAborted, UnknownTopic
 from raftlog.kafka.batches import FetchedBatches
 from raftlog.net.rpc import READ_COMMITTED
-from raftlog.state.metadata import FEATURE_LEVEL_MAX, MetadataState
 from raftlog.storage.read_turns import ReadTicket, ReadTurns
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.environment.disk import CrashMode
@@ -554,49 +553,3 @@ def test_the_command_names_a_restore_point_that_has_the_records() -> None:
     [loss] = site.ask(lambda log: log.accept_loss(dry_run=True))
     assert (loss.restore_point, bool(loss.archive_error)) == (None, True)
     site.cluster.close()
-
-
-@pytest.mark.slow
-def test_a_lost_broker_of_the_previous_release_does_not_prevent_the_consent(monkeypatch) -> None:
-    def upgrade() -> int:
-        return host.cluster.run(Admin(host.client("admin")).upgrade(), node="admin")
-
-    monkeypatch.setattr(MetadataState, "level_max", 11)
-    with closing(filled(3)) as host:
-        controllers = Reassignments(host.cluster, Policy(replace_after_ms=3000), set())
-        controllers.run_controller()
-        fail_reads(host)
-        host.cluster.kill_broker(2)
-        monkeypatch.setattr(MetadataState, "level_max", FEATURE_LEVEL_MAX)
-        for broker_id in (0, 1):
-            restart(host, broker_id)
-        new = host.cluster.join_broker()
-        host.loop.run_for(30.0)
-        assert upgrade() == 11
-        controllers.drain([2], True)
-        host.loop.run_for(10.0)
-        with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-            accept(host)
-        assert upgrade() == FEATURE_LEVEL_MAX
-        assert ranges(accept(host)) == [(4, 6)]
-        host.wait(lambda: host.find(new) and not host.replica(new).assignment.leaving, 180)
-        assert read_all(host) == (without(4, 5), [])
-
-
-@pytest.mark.slow
-def test_an_upgrade_does_not_repeat_the_report_of_a_skipped_range(monkeypatch) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", 11)
-    with closing(filled(1)) as host:
-        monkeypatch.setattr(MetadataState, "level_max", FEATURE_LEVEL_MAX)
-        enable_setting(host)
-        restart(host, 0)
-        host.wait(lambda: host.leader_id is not None)
-        spoil(host, 0, 12)
-        assert read_all(host) == (without(12), [])
-        host.loop.run_for(40.0)
-        assert acknowledge_all(host) == [f"{TOPIC}[0] skips the damaged records at offset 12"]
-        assert not known_losses(host)
-        assert host.cluster.run(Admin(host.client("admin")).upgrade(), node="admin") == FEATURE_LEVEL_MAX
-        host.wait(lambda: known_losses(host))
-        assert acknowledge_all(host) == []
-        assert read_all(host) == (without(12), [])

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any
 
 import pytest
 
 from raftlog.broker.broker import Broker
-from raftlog.broker.metadata.topic_config import LEVELS, changed_config, check_min_insync_replicas
+from raftlog.broker.metadata.topic_config import changed_config, check_min_insync_replicas
 from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig, TopicConfig
@@ -18,14 +17,12 @@ from raftlog.errors import (
     ConfigError,
     InvalidRecord,
     InvalidTopic,
-    NeedsUpgrade,
     OffsetOutOfRange,
     RecordTooLarge,
     UnknownTopic,
 )
 from raftlog.record.types import TopicPartition
 from raftlog.state.image import Partition, Topic
-from raftlog.state.metadata import MetadataState
 from tests.broker.host_kit import SEGMENT_BYTES, TOPIC, Host
 
 NEVER = str(2**63 - 1)
@@ -258,47 +255,6 @@ def test_internal_and_unknown_topics_are_refused(host: Host) -> None:
         ask(host, lambda admin: admin.alter_topic("u", {"retention_ms": 5}, 30.0))
     with pytest.raises(ConfigError, match="settings to change"):
         ask(host, lambda admin: admin.alter_topic(TOPIC, {}, 30.0))
-
-
-def test_a_cluster_that_is_not_upgraded_rejects_changes_and_says_why(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Brokers of the first release could not run a topic with settings that they do not know."""
-    monkeypatch.setattr(MetadataState, "level_max", 1)
-    host = Host()
-    with pytest.raises(NeedsUpgrade, match="raftlog upgrade"):
-        alter(host, {"retention_ms": 5})
-    for name, value in (
-        ("min.insync.replicas", 2),
-        ("message_timestamp_type", "LogAppendTime"),
-        ("cleanup_policy", "compact"),
-    ):
-        with pytest.raises(NeedsUpgrade, match=name):
-            ask(
-                host,
-                lambda admin, given={name: value}: admin.create_topic("u", 1, "auto", given, False, 30.0),
-            )
-    host.close()
-
-
-def test_every_setting_declares_its_minimum_feature_level() -> None:
-    """A broker cannot run a topic with a setting that it does not know. A new setting must therefore require
-    the feature level of its own release, never one that is already released.
-    """
-    assert LEVELS.keys() == {*TopicConfig.model_fields, *TopicConfig.kafka_stored}
-    released = Counter(level for level in LEVELS.values() if level <= 4)
-    assert released == {1: 7, 2: 27}
-
-
-@pytest.mark.slow
-def test_a_setting_waits_until_all_brokers_know_it(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The rule applies both when a topic is created and when it is altered."""
-    monkeypatch.setitem(LEVELS, "preallocate", MetadataState.level_max + 1)
-    new = {"preallocate": True}
-    with pytest.raises(NeedsUpgrade, match="preallocate"):
-        ask(host, lambda admin: admin.create_topic("u", 1, "auto", new, False, 30.0))
-    with pytest.raises(NeedsUpgrade, match="preallocate"):
-        alter(host, new)
-    monkeypatch.undo()
-    assert alter(host, new)["preallocate"] == "true"
 
 
 @pytest.mark.slow

@@ -26,7 +26,6 @@ from raftlog.net.rpc_queues import (
 from raftlog.record.batch import Compression
 from raftlog.record.codec import encode_batch
 from raftlog.record.runs import Runs
-from raftlog.state.metadata import MetadataState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.segments.segment import replica_folder
 from raftlog.storage.verify import verify
@@ -432,12 +431,3 @@ def test_undecodable_batch_is_kept_whole_and_not_rewritten_repeatedly(
         world.until_left(BATCH)
         world.loop.run_for(60.0)
         assert len(rewrites) == 1
-
-
-def test_queue_compaction_starts_only_at_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(MetadataState, "level_max", queue_compaction.QUEUE_COMPACTION_LEVEL - 1)
-    with Kept() as world:
-        world.fill(80)
-        world.finish_but(0)
-        world.loop.run_for(60.0)
-        assert world.offsets() == list(range(80))

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-import msgspec
 import pytest
 
 from raftlog.client.admin.topics import Admin
-from raftlog.net.rpc import BrokerHeartbeat
 from raftlog.storage.disk_watchdog import OVERDUE_S
 from simulator.environment.sim_cluster import broker_name
 from simulator.faults.half_working import empty_caches
@@ -78,34 +76,12 @@ def assert_leads_and_stays(host: Host, broker_id: int) -> None:
     assert (host.leader_id, host.leader.node.term) == (broker_id, term)
 
 
-def act_as_release_1_5(host: Host, broker_id: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make a broker ignore ``reluctance``, and report any trouble with its disk as "full"."""
-    for receiver, broker in host.cluster.brokers.items():
-
-        def receive(
-            sender: int,
-            incarnation: int,
-            message: BrokerHeartbeat,
-            receiver: int = receiver,
-            handle: Callable[[int, int, BrokerHeartbeat], None] = broker.liveness.heartbeat_received,
-        ) -> None:
-            if broker_id in (sender, receiver):
-                full = message.full or (sender == broker_id and message.reluctance > 0)
-                message = msgspec.structs.replace(message, full=full, reluctance=0)
-            handle(sender, incarnation, message)
-
-        monkeypatch.setattr(broker.liveness, "heartbeat_received", receive)
-
-
-@pytest.mark.quick_cases("bad_sector-False")
-@pytest.mark.parametrize("is_leader_old", [False, True])
+@pytest.mark.quick_cases("bad_sector")
 @pytest.mark.parametrize("trouble", [bad_sector, relapse])
 def test_writes_continue_if_the_leader_is_full_and_all_others_are_reluctant(
-    host: Host, trouble: Trouble, is_leader_old: bool, monkeypatch: pytest.MonkeyPatch
+    host: Host, trouble: Trouble
 ) -> None:
     leader, followers = host.leader_id, host.followers()
-    if is_leader_old:
-        act_as_release_1_5(host, leader, monkeypatch)
     for broker_id in followers:
         trouble(host, broker_id)
     fill(host, leader)
@@ -124,13 +100,8 @@ def test_the_least_reluctant_broker_takes_over(host: Host, troubles: tuple[Troub
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_full_broker_does_not_count_as_merely_reluctant(
-    host: Host, is_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_full_broker_does_not_count_as_merely_reluctant(host: Host) -> None:
     leader, other = host.leader_id, host.followers()[0]
-    if is_old:
-        act_as_release_1_5(host, other, monkeypatch)
     bad_sector(host, other)
     fill(host, other, leader)
     assert_leads_and_stays(host, leader)
@@ -147,17 +118,12 @@ def test_a_leader_whose_reads_hang_hands_over_to_a_reluctant_broker(host: Host, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_successor_old", [False, True])
 @pytest.mark.parametrize("trouble", [bad_sector, relapse])
-def test_a_reluctant_broker_gets_no_leadership_for_being_preferred(
-    host: Host, trouble: Trouble, is_successor_old: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_reluctant_broker_gets_no_leadership_for_being_preferred(host: Host, trouble: Trouble) -> None:
     preferred = host.leader_id
     trouble(host, preferred)
     hang(host, preferred)
     host.wait(lambda: host.leader_id not in (None, preferred))
     successor = host.leader_id
-    if is_successor_old:
-        act_as_release_1_5(host, successor, monkeypatch)
     host.cluster.disks[preferred].reads_hang = False
     assert_leads_and_stays(host, successor)

@@ -10,8 +10,7 @@ from raftlog.archive.cuts import cut_name
 from raftlog.archive.point_settings import POLICY
 from raftlog.archive.points import last_point_with
 from raftlog.broker.archiving.cuts import cut_maker
-from raftlog.broker.requests import point_requests
-from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, NeedsUpgrade, RaftlogError
+from raftlog.errors import Busy, ConfigError, DamagedData, DataNotFound, RaftlogError
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.broker.archiving.archive_kit import Site, close_clusters
 
@@ -73,16 +72,13 @@ def test_a_name_is_renewed_but_never_moved(site: Site) -> None:
         site.ask(lambda log: log.unmark_point("v8"))
 
 
-def test_bad_input_and_a_low_feature_level_change_nothing(site: Site, monkeypatch) -> None:
+def test_bad_input_changes_nothing(site: Site) -> None:
     for name in ("", "8", "2h", "a/b", "../a", "today", "before-restore", "a" * 151, None):
         with pytest.raises(ConfigError, match="name"):
             site.ask(lambda log, name=name: log.mark_point(name))
     for duration in (7, "0s", -1, "inf", "soon", "9999d", None):
         with pytest.raises(ConfigError):
             site.ask(lambda log, duration=duration: log.keep_points(duration))
-    monkeypatch.setattr(point_requests, "POINTS_LEVEL", 1000)
-    with pytest.raises(NeedsUpgrade):
-        site.ask(lambda log: log.keep_points("7d"))
     assert not [name for name in site.store.objects if "/points/" in name]
 
 

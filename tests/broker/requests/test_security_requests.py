@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.errors import ConfigError, NeedsUpgrade, PermissionDenied, RaftlogError, UnknownUser, UserExists
+from raftlog.errors import ConfigError, PermissionDenied, RaftlogError, UnknownUser, UserExists
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_security import (
     AlterAclsRequest,
@@ -177,25 +177,3 @@ def test_users_need_permission_except_for_their_own_password(world: World) -> No
     assert (found.principal, found.host, found.is_trusted) == ("User:ann", "10.0.0.1", False)
     world.call(ann, AlterSecurityRequest({"super_users": ["User:ann"]}))
     world.call(ann, AlterQuotaRequest("ann", None, {"producer_byte_rate": 1e12}))
-
-
-def test_an_older_feature_level_gives_an_error_with_the_remedy(world: World) -> None:
-    leader = world.broker(world.metadata_leader())
-    connection, level = dial(world), leader.image.feature_level
-    states = [leader.metadata.replica.staged, leader.image]
-    try:
-        for state in states:
-            assert state is not None
-            state.feature_level = 2
-        for request in (
-            AlterSecurityRequest({"tls": "required"}),
-            AlterUserRequest("ann", make_verifiers("secret")),
-            AlterAclsRequest(acls("ann", "read", "topics")),
-            AlterQuotaRequest("ann", None, {"producer_byte_rate": 1e6}),
-        ):
-            refuse(world, connection, request, NeedsUpgrade, "feature level 3.*raftlog upgrade")
-        assert world.call(connection, DescribeSecurityRequest())[0].users == []
-    finally:
-        for state in states:
-            assert state is not None
-            state.feature_level = level

@@ -70,7 +70,6 @@ from raftlog.net.rpc_archive import (
 )
 from raftlog.raft.types import ConfState
 from raftlog.record.frame import Buffer
-from raftlog.state.partition import AddVolumes
 from raftlog.storage.snapshot_file import LogSnapshot
 
 logger = logging.getLogger("raftlog.broker")
@@ -412,7 +411,6 @@ class CutMaker:
             and host.archive is not None
             and not host.archive.taken_by
             and not host.is_saving_for_shutdown
-            and host.feature_level >= AddVolumes.needs_level
         )
 
     async def _make_cut(self) -> None:

@@ -37,7 +37,6 @@ from raftlog.errors import (
     ArchiveUnavailable,
     ConfigError,
     DataDirError,
-    NeedsUpgrade,
 )
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
@@ -155,7 +154,6 @@ class ArchiveClaim:
         """Switch to the archive at ``url``, or stop using an archive if ``url`` is empty.
 
         Raises:
-            NeedsUpgrade: The cluster's feature level is too low for moving an archive.
             ConfigError: The new folder lacks files, or some topics require an archive.
             DataDirError: The disks are older than the archive.
             DataNotNew: Another cluster has used the new folder.
@@ -168,7 +166,8 @@ class ArchiveClaim:
         if current_url in ("", url):
             return await self._stay(current_url, url, now_ms)
 
-        self._check_may_move(command)
+        if refusal := command.refusal(self._log.archive_flush_topics):
+            raise refusal
 
         new = self._open_folder(url) if url else None
         new_files = _Files(set(), set())
@@ -201,22 +200,6 @@ class ArchiveClaim:
         # For a repeated move, the caller commits the move again and marks the previous folder as left,
         # because the interruption may have prevented either step.
         return self._with_repeated_move(claim) if current_url == url else claim
-
-    def _check_may_move(self, command: MoveArchive) -> None:
-        """Raise if the cluster's feature level is too low for the move, or its topics need an archive."""
-        level = self._log.level
-        if level < command.needs_level:
-            upgrade = shell_command("raftlog upgrade", cluster=self._cluster_name)
-            raise NeedsUpgrade(
-                f"cannot move the archive: this needs feature level {command.needs_level}, but the "
-                f"cluster runs at level {level}",
-                level=level,
-                needed=command.needs_level,
-                hint="start the cluster without moving the archive (with take_over=True or --take-over if "
-                f"the archive is gone), and run {upgrade} first",
-            )
-        if refusal := command.refusal(self._log.archive_flush_topics):
-            raise refusal
 
     def _with_repeated_move(self, claim: Claim) -> Claim:
         """Add the last steps of the move that the disks already record, in case it was interrupted."""

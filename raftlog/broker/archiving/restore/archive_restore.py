@@ -35,7 +35,6 @@ from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, DataDirError
 from raftlog.raft.types import Append, ConfState, Entry, HardState
-from raftlog.record.feature_levels import GAPS_LEVEL
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.volume import Volume
 from raftlog.state.metadata import METADATA_TOPIC_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
@@ -104,7 +103,7 @@ async def restore_broker(
     timelines = await _count_new_timelines(bucket, cut, plan.cluster_id, is_copy=is_copy)
     # The lost cluster may have added partitions that the archive does not know of. ``metadata.gaps`` makes
     # each partition that is added later skip the same gaps, so that it reuses none of their offsets.
-    if timelines and metadata.feature_level >= GAPS_LEVEL:
+    if timelines:
         metadata.gaps = {
             topic.topic_id: cut.gaps + timelines for topic in metadata.topics.values() if not topic.internal
         }

@@ -132,11 +132,7 @@ class PartitionArchiving:
     @property
     def should_archive_segments(self) -> bool:
         """Whether this partition's new records should eventually be archived."""
-        return (
-            self._host.archive is not None
-            and self._host.feature_level >= AddVolumes.needs_level
-            and not self._partition.settings.is_compacted
-        )
+        return self._host.archive is not None and not self._partition.settings.is_compacted
 
     def wants_segment_end(self, first_ms: int) -> bool:
         """Return whether the active segment is old enough to be rolled for archiving. ``first_ms`` is the log
@@ -261,7 +257,7 @@ class PartitionArchiving:
         """
         partition = self._partition
         archive = self._host.archive
-        if archive is None or not partition.is_serving or self._host.feature_level < AddVolumes.needs_level:
+        if archive is None or not partition.is_serving:
             return
         # Without contact to the metadata leader, this broker's copy of the topic settings may be out of date.
         if not self._host.is_in_contact_with_metadata_leader or self._host.now_ms() < self._backoff_until_ms:
@@ -303,11 +299,7 @@ class PartitionArchiving:
         partition = self._partition
         now_ms = self._host.now_ms()
         aborted = partition.check_leading().aborted
-        if (
-            not aborted
-            or now_ms < self._next_forget_ms
-            or self._host.feature_level < ForgetAborted.needs_level
-        ):
+        if not aborted or now_ms < self._next_forget_ms:
             return
         oldest_marker = aborted[0].marker_offset
         # Check the local log first, because asking all replicas for their log start takes requests.

@@ -13,7 +13,6 @@ from collections.abc import Iterator, Sequence
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.record.feature_levels import BUNDLES_LEVEL
 from raftlog.record.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import encode_bundle
@@ -50,8 +49,6 @@ async def bundle_old_volumes(
     """
     files = partition.log.volumes
     config = partition.log.config
-    if partition.host.feature_level < BUNDLES_LEVEL:
-        return
 
     async with compaction.volumes_lock:
         staged = partition.check_leading()
