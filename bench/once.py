@@ -34,7 +34,7 @@ from contenders.base import resident_bytes
 
 import raftlog
 from raftlog import Log
-from raftlog.actors.launch import broker_actor
+from raftlog.actors.discovery import broker_actor
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import TRANSACTIONS_TOPIC, partition_of
 from raftlog.config import BrokerConfig
@@ -89,7 +89,7 @@ async def blocks_per_s(log: Log, count: int) -> float:
 
 def coordinators(host: Any) -> list[TransactionReplica]:
     """Return a broker's replicas of ``__transactions``. This runs in the broker's actor."""
-    return [each for each in host._broker.replicas if isinstance(each, TransactionReplica)]
+    return [each for each in host.host._broker.replicas if isinstance(each, TransactionReplica)]
 
 
 def sample_ids(count: int) -> list[str]:
@@ -136,12 +136,12 @@ def watch_pauses(host: Any) -> None:
         asyncio.get_running_loop().call_later(0.002, tick, now_s)
 
     host.pause_s = 0.0
-    host._broker._loop.call_soon_threadsafe(tick)
+    host.host._broker._loop.call_soon_threadsafe(tick)
 
 
 def save_snapshot(host: Any, number: int) -> None:
     """Let one of a broker's coordinators save its snapshot. This runs in the broker's actor."""
-    host._broker._loop.call_soon_threadsafe(coordinators(host)[number].save_state)
+    host.host._broker._loop.call_soon_threadsafe(coordinators(host)[number].save_state)
 
 
 def snapshot_ms(host: Any) -> float:

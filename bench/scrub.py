@@ -34,7 +34,7 @@ RATES: Final = {
 
 def set_rate(actor: Any, bytes_per_s: float) -> None:
     """Make a broker scrub the stored topic over and over at this rate. This runs in the broker's actor."""
-    broker = actor._broker
+    broker = actor.host._broker
 
     async def scrub() -> None:
         (log,) = (each for each in broker.store.logs.values() if each.spec.topic == "stored")

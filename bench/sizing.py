@@ -21,7 +21,7 @@ from contenders.base import cpu_seconds, resident_bytes
 from throughput import PARTITIONS, time_reading
 
 from raftlog import Log
-from raftlog.actors.launch import metadata_actor
+from raftlog.actors.discovery import metadata_actor
 
 RATES_MB_PER_S: Final = (1, 10, 50)
 TICK_S: Final = 0.005
@@ -51,7 +51,7 @@ def at_rest(pids: list[int], seconds: float) -> Metrics:
     return {
         "cores": (cpu_seconds(pids) - used) / seconds,
         "memory_mb": max(map(resident_bytes, pids)) / 1e6,
-        "metadata_actor_mb": resident_bytes(ray.get(metadata_actor(CLUSTER).pid.remote())) / 1e6,
+        "metadata_actor_mb": resident_bytes(ray.get(metadata_actor(CLUSTER).call.remote("pid"))) / 1e6,
     }
 
 

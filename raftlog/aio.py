@@ -124,6 +124,7 @@ async def start(
     label_selector: Mapping[str, str] | None = None,
     broker_cpus: float = 0,
     broker_memory: Size = 0,
+    upgrade: bool = False,
 ) -> Log:
     """Start a cluster on Ray. This is the async version of :func:`raftlog.start`."""
     options = StartOptions(
@@ -146,6 +147,7 @@ async def start(
         label_selector=label_selector,
         broker_cpus=broker_cpus,
         broker_memory=broker_memory,
+        upgrade=upgrade,
     )
     log = await asyncio.to_thread(clusters.start, options)
     return Log(log.bootstrap)

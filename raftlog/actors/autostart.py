@@ -11,9 +11,10 @@ from typing import Final
 
 import msgspec
 
-from raftlog.actors import awaited_clusters, launch
+from raftlog.actors import awaited_clusters, discovery, launch
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.node_inventory import alive_nodes
+from raftlog.actors.ray_connection import attach_ray
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import AlreadyRunning, DataNotNew, NoRay, NotRunning
@@ -32,7 +33,7 @@ def wait_for_ray() -> None:
     with waiting_for("Ray's head to start"):
         while True:
             try:
-                return launch.attach_ray(log_to_driver=False)
+                return attach_ray(log_to_driver=False)
             except NoRay:
                 if time.monotonic() >= deadline:
                     raise
@@ -94,7 +95,7 @@ def _wait_until_running(name: str, why_not_created: str) -> None:
     deadline = time.monotonic() + launch.START_TIMEOUT_S
     while True:
         try:
-            launch.find(name, launch.START_TIMEOUT_S)
+            discovery.find(name, launch.START_TIMEOUT_S)
         except NotRunning as error:
             if error.details.get("is_shut_down"):
                 raise

@@ -8,7 +8,6 @@ a waiting actor. A second program that starts at that moment would otherwise fin
 from __future__ import annotations
 
 import contextlib
-import pickle
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
@@ -25,7 +24,7 @@ _NAMESPACE: Final = b"raftlog"
 
 
 def _key(name: str) -> bytes:
-    return f"awaited/{name}".encode()
+    return f"awaited-json/{name}".encode()
 
 
 @contextlib.contextmanager
@@ -44,7 +43,7 @@ def add(spec: ClusterSpec, *, overwrite: bool = False) -> None:
     automatic = msgspec.structs.replace(spec.without_one_time_options(), recover_only=True, is_automatic=True)
     with _ray_errors_as_busy():
         internal_kv._internal_kv_put(
-            _key(spec.name), pickle.dumps(automatic), overwrite, namespace=_NAMESPACE
+            _key(spec.name), msgspec.json.encode(automatic), overwrite, namespace=_NAMESPACE
         )
 
 
@@ -54,8 +53,12 @@ def find(name: str) -> ClusterSpec | None:
     """
     with _ray_errors_as_busy():
         stored = internal_kv._internal_kv_get(_key(name), namespace=_NAMESPACE)
-    spec: ClusterSpec | None = pickle.loads(stored) if stored else None
-    return spec
+    if not stored:
+        return None
+
+    from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
+
+    return msgspec.json.decode(stored, type=ClusterSpec)
 
 
 def remove(name: str) -> None:

@@ -28,6 +28,7 @@ from raftlog.actors.data_dirs import (
     recorded_data_dirs,
     resolve_data_dir,
 )
+from raftlog.actors.delegate import Delegate, runs_version_1, version_1_error
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
 from raftlog.actors.node_drain import wait_until_node_stops
@@ -388,10 +389,6 @@ def _place_of_this_process(launch: BrokerLaunch) -> BrokerPlace:
 class BrokerHost:
     """Implements the broker actor, which hosts one broker from :meth:`start` until the process exits.
 
-    Never add, rename or remove a method of this class, not even a private one. Ray's pickle of an actor class
-    names all of its methods. If the caller's release lacks one of them, every call with arguments fails,
-    which breaks rolling upgrades and rollbacks.
-
     Args:
         launch: The broker's id, location and settings.
     """
@@ -454,13 +451,6 @@ class BrokerHost:
         if self._broker is None or self._broker.archive is None:
             return ""
         return self._broker.archive.bucket.url
-
-    async def had_archive(self) -> bool:
-        """Return whether the cluster has an archive.
-
-        Nothing calls this method any more, but it must stay, like every other method of this class.
-        """
-        return bool(await self.archive())
 
     async def keep_clients_out(self, is_out: bool) -> None:
         """Reject new clients while the cluster is being saved to the archive, or accept them again."""
@@ -640,7 +630,14 @@ class BrokerHost:
                 await broker.close()
 
 
-BrokerActor: Any = ray.remote(BrokerHost)
+class BrokerDelegate(Delegate):
+    """The class of the broker actor. Its host is a :class:`BrokerHost`."""
+
+    def __init__(self, launch: BrokerLaunch) -> None:
+        self.host = BrokerHost(launch)
+
+
+BrokerActor: Any = ray.remote(BrokerDelegate)
 
 
 def running_brokers(cluster: str) -> list[int]:
@@ -660,8 +657,14 @@ def find_broker(cluster: str, broker_id: int) -> Actor | None:
     """Look up a broker's actor by name, or return None if there is none.
 
     The actor may be dead, so ping it before relying on it.
+
+    Raises:
+        IncompatibleVersion: raftlog 1.x has started the broker.
     """
     try:
-        return ray.get_actor(broker_name(cluster, broker_id), namespace=NAMESPACE)
+        actor = ray.get_actor(broker_name(cluster, broker_id), namespace=NAMESPACE)
     except ValueError:
         return None
+    if runs_version_1(actor):
+        raise version_1_error(cluster)
+    return actor

@@ -50,7 +50,7 @@ class BrokerNodes:
         """Return a warning if a broker that has just been started lacks the requested settings."""
         for broker_id, (actor, _) in sorted(self._processes.running.items()):
             try:
-                launch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
+                launch = await asyncio.wait_for(actor.call.remote("launch"), PING_TIMEOUT_S)
             except RayError, TimeoutError:
                 continue  # Skip a broker that has died or does not respond. The controller restarts it.
             if names := differing_settings(self._processes.spec.config, launch.config):

@@ -12,7 +12,6 @@ from raftlog.actors.broker_processes import RayBrokerProcesses, cancel
 from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S
-from raftlog.actors.start_status import WATCHING_ARCHIVE
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, newest_readable_cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
@@ -43,6 +42,7 @@ class ClusterArchive:
             empty.
         warnings: Warnings for the user who started the cluster.
         wait_description: A description of what the start is waiting for, or empty if it is not waiting.
+        is_watching: Whether the start is checking that the archive is no longer in use.
     """
 
     def __init__(self, processes: RayBrokerProcesses) -> None:
@@ -50,6 +50,7 @@ class ClusterArchive:
         self.replaced_cluster_id = ""
         self.warnings: list[str] = []
         self.wait_description = ""
+        self.is_watching = False
         self._processes = processes
         self._takeover_requested = asyncio.Event()
         self._claim = Claim()
@@ -171,9 +172,11 @@ class ClusterArchive:
             return await find_cut(bucket, cluster_id, has_data=False, take_over=True)
 
         def report_wait() -> None:
+            self.is_watching = True
             self.wait_description = (
-                f"{WATCHING_ARCHIVE} {bucket.url}, for at most two minutes (if you are sure that it has "
-                "stopped, repeat the command with --take-over to skip the wait)"
+                f"a sign of life from the cluster that last used the archive {bucket.url}, for at most two "
+                "minutes (if you are sure that it has stopped, repeat the command with --take-over to skip "
+                "the wait)"
             )
 
         self.wait_description = f"the archive {bucket.url} to be read"
@@ -187,6 +190,7 @@ class ClusterArchive:
                 return finding.result()
         finally:
             self.wait_description = ""
+            self.is_watching = False
             await cancel((finding, takeover_signal))
         # A second start call has asked to take over, so look again without waiting.
         return await find_cut(bucket, cluster_id, has_data=False, take_over=True)

@@ -58,11 +58,11 @@ from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
-from raftlog.actors.node_drain import sigterm_warning
 from raftlog.actors.node_inventory import RayNode, alive_nodes
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.ray_internals import was_actor_restarted as _was_restarted
+from raftlog.actors.start_error import StartError
 from raftlog.actors.start_records import dropped_options_warning, read_newest
 from raftlog.actors.start_status import FailedAttempt, StartStatus
 from raftlog.archive.bucket import Bucket
@@ -70,6 +70,7 @@ from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save, take
 from raftlog.broker.archiving.restore.archive_restore import is_complete
+from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade_error
 from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
@@ -131,6 +132,7 @@ class ClusterHost:
         self._node_of_broker: dict[int, RayNode] = {}
         """Maps each broker id to the node that held its data when the cluster was started."""
         self._is_bootstrapping = False
+        self._is_upgrading = False
         self._archive = ClusterArchive(self._processes)
         # ``_origin`` tells users how the cluster was started. This placeholder is replaced after the start.
         self._origin = Origin("", spec.data_dir)
@@ -225,7 +227,7 @@ class ClusterHost:
 
     def status(self) -> StartStatus:
         """Return the cluster's start arguments, and what the start is currently waiting for."""
-        return StartStatus(self._processes.spec, self._archive.wait_description)
+        return StartStatus(self._processes.spec, self._archive.wait_description, self._archive.is_watching)
 
     async def origin(self) -> Origin:
         """Wait until the cluster is running, and return how it was started."""
@@ -236,15 +238,15 @@ class ClusterHost:
         """Return the id of this actor's process."""
         return os.getpid()
 
-    async def brokers(self) -> dict[int, BrokerInfo | str]:
+    async def brokers(self) -> dict[int, BrokerInfo | StartError]:
         """Return, by broker id, where each broker is running or the reason why it is not."""
         processes = self._processes
-        states: dict[int, BrokerInfo | str] = {}
+        states: dict[int, BrokerInfo | StartError] = {}
         for broker_id in sorted(processes.running.keys() | processes.start_errors.keys()):
             if broker_id in processes.running:
                 _, states[broker_id] = processes.running[broker_id]
             else:
-                states[broker_id] = str(processes.start_errors[broker_id])
+                states[broker_id] = processes.start_errors[broker_id]
         return states
 
     async def plan(self, begin: bool = False) -> list[PlannedMove]:
@@ -386,9 +388,7 @@ class ClusterHost:
         raise ArchiveUnavailable(
             f"cannot save the cluster to {requested_url}: the cluster was started with this archive, "
             "but has not begun to use it yet",
-            hint="after an upgrade, run "
-            f"{shell_command('raftlog upgrade', cluster=self._processes.spec.name)} to enable the archive; "
-            "force=True (--force) stops without saving",
+            hint="try again; force=True (--force) stops without saving",
         )
 
     # -- starting the cluster --------------------------------------------------------------------------------
@@ -459,15 +459,10 @@ class ClusterHost:
         }
 
     async def _warnings_after_start(self, *, has_adopted: bool) -> list[str]:
-        """Return the warnings for the user about the brokers' nodes and about Ray's version."""
+        """Return the warnings for the user about the brokers' nodes."""
         user_warnings = list(await self._broker_nodes.after_start())
         if not has_adopted:
             user_warnings += await self._broker_nodes.overridden_settings()
-
-        # A Ray that the program has started itself has no node to drain.
-        runs_on_own_ray = self._processes.spec.host is not None
-        if not runs_on_own_ray and (old_ray_warning := sigterm_warning(ray.__version__)):
-            user_warnings.append(old_ray_warning)
         return user_warnings
 
     async def _prepare_disks(
@@ -492,6 +487,7 @@ class ClusterHost:
             # The disks may look empty only because the label selector hides the nodes that have the data.
             await self._check_no_data_on_excluded_nodes()
         else:
+            self._check_upgraded(probes)
             user_warnings += await self._compare_with_last_start(plan)
 
         processes.plan = plan.founding
@@ -510,6 +506,14 @@ class ClusterHost:
         for broker_id, node in self._node_of_broker.items():
             processes.nodes.record_broker_data(broker_id, node.node_id)
         return recorded_dirs, user_warnings
+
+    def _check_upgraded(self, probes: list[NodeProbe]) -> None:
+        """Raise IncompatibleVersion if the data needs an upgrade for which the user has not asked."""
+        spec = self._processes.spec
+        identities = [identity for probe in probes for identity in probe.identities.values()]
+        self._is_upgrading = needs_consent_to_upgrade(identities)
+        if self._is_upgrading and not spec.upgrade:
+            raise upgrade_error(spec.name, spec.data_dir)
 
     async def _start_brokers(self) -> None:
         """Start the brokers on their nodes, and wait until they are ready for clients."""
@@ -530,6 +534,8 @@ class ClusterHost:
             return "restored"
         if self._is_bootstrapping:
             return "founded"
+        if self._is_upgrading:
+            return "upgraded"
         return "adopted" if has_adopted else "recovered"
 
     def _share_of_nodes(self, node_count: int) -> tuple[int, int] | None:
@@ -761,8 +767,8 @@ class ClusterHost:
             try:
                 # ``launch`` returns the actor's constructor arguments. ``start`` is idempotent: for a broker
                 # that is already running, it only returns the broker's address and node.
-                launch: BrokerLaunch = await asyncio.wait_for(actor.launch.remote(), PING_TIMEOUT_S)
-                info: BrokerInfo = await asyncio.wait_for(actor.start.remote(), CALL_TIMEOUT_S)
+                launch: BrokerLaunch = await asyncio.wait_for(actor.call.remote("launch"), PING_TIMEOUT_S)
+                info: BrokerInfo = await asyncio.wait_for(actor.call.remote("start"), CALL_TIMEOUT_S)
             except (RayError, TimeoutError) as error:
                 logger.warning(
                     "broker %d of cluster %s is not responding: %s", broker_id, processes.spec.name, error

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 import uuid
-from contextlib import suppress
 from typing import Any, Final
 
 import ray
@@ -14,8 +13,8 @@ from raftlog.actors import discovery, ray_connection
 from raftlog.actors.options import Actor
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_copies
 from raftlog.deployment.status import DeploymentStatus, DeployTicket
-from raftlog.errors import IncompatibleVersion, NotRunning, RaftlogError, UnknownDeployment
-from raftlog.util.commands import for_cluster, shell_command
+from raftlog.errors import NotRunning, RaftlogError, UnknownDeployment
+from raftlog.util.commands import for_cluster
 
 _TIMEOUT_S: Final = 120.0
 _UPLOAD_TIMEOUT_S: Final = 600.0
@@ -43,7 +42,6 @@ class SupervisorClient:
         Raises:
             ConfigError: The name or the program is invalid, or the cluster has too many deployments.
             DeployInProgress: Another version is being deployed, and ``replace`` is false.
-            NeedsUpgrade: The cluster's feature level is too low.
         """
         self._call("check_deploy", name, program, replace, creates=True)
 
@@ -63,15 +61,9 @@ class SupervisorClient:
         Raises the same errors as ``check_deploy``, and ConfigError if the package is too large.
         """
         check_copies(program, package)
-        arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex)
-        ticket: DeployTicket | None = None
-        if replace_groups:
-            # The deployment supervisor of raftlog 1.2 raises TypeError for the extra ``replace_groups``
-            # argument. In that case the call is repeated below without the argument, which is safe because
-            # 1.2 always allows groups to be replaced.
-            with suppress(TypeError):
-                ticket = self._call("deploy", *arguments, True, creates=True, timeout=_UPLOAD_TIMEOUT_S)
-        return ticket or self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
+        arguments = (name, program, package, timeout_s, stop_first, replace, uuid.uuid4().hex, replace_groups)
+        ticket: DeployTicket = self._call("deploy", *arguments, creates=True, timeout=_UPLOAD_TIMEOUT_S)
+        return ticket
 
     def rollback(
         self,
@@ -141,7 +133,7 @@ class SupervisorClient:
             try:
                 self._actor = self._actor or self._find(creates, remaining_s)
                 if self._actor is not None:
-                    return ray.get(getattr(self._actor, method).remote(*arguments), timeout=remaining_s)
+                    return ray.get(self._actor.call.remote(method, *arguments), timeout=remaining_s)
                 if required_deployment is not None:
                     raise for_cluster(
                         UnknownDeployment(f"there is no deployment {required_deployment!r}"), self.cluster
@@ -169,14 +161,4 @@ class SupervisorClient:
     def _find(self, creates: bool, timeout: float) -> Actor | None:
         """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false."""
         metadata = discovery.metadata_actor(self.cluster)
-        try:
-            call = metadata.bootstrap.remote(supervisor="create" if creates else "find")
-            return ray.get(call, timeout=timeout)
-        except TypeError:  # the metadata actor does not know the argument
-            if not creates:
-                return None
-            raise IncompatibleVersion(
-                f"cluster {self.cluster!r} was started by a release that does not support deployments",
-                hint="upgrade raftlog on all nodes, restart the cluster, and run "
-                f"{shell_command('raftlog upgrade', cluster=self.cluster)}",
-            ) from None
+        return ray.get(metadata.call.remote("deployment_supervisor", creates), timeout=timeout)

@@ -12,15 +12,14 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.delegate import runs_version_1
 from raftlog.actors.deployment_supervisor import SupervisorActor
 from raftlog.actors.options import NAMESPACE, Actor, supervisor_name, supervisor_options
 from raftlog.client.admin.health import Problem
 from raftlog.client.admin.health.deployments import deployment_problem, deployment_problems
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.controller.controller import Controller
-from raftlog.deployment.declaration import needs_upgrade
 from raftlog.errors import DeploymentsUnavailable, NotRunning, RaftlogError
-from raftlog.state.metadata_commands import SetDeployment
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -64,7 +63,6 @@ class DeploymentKeeper:
         """Return the supervisor, or None if the cluster has no deployments and ``creates`` is false.
 
         Raises:
-            NeedsUpgrade: The cluster's feature level is too low for deployments.
             RaftlogError: The metadata could not be read from any broker.
         """
         assert self._controller is not None, "the cluster must have started"
@@ -76,8 +74,6 @@ class DeploymentKeeper:
         image = await self._controller.newest_metadata()
         if not creates and not image.deployments:
             return None
-        if image.feature_level < SetDeployment.needs_level:
-            raise needs_upgrade(image.feature_level, SetDeployment.needs_level)
         return await self._ensure_supervisor()
 
     async def problems(self) -> list[Problem]:
@@ -89,7 +85,7 @@ class DeploymentKeeper:
             return []
         try:
             async with asyncio.timeout(_STATUS_TIMEOUT_S):
-                statuses = await actor.statuses.remote()
+                statuses = await actor.call.remote("statuses")
         except (RayError, RaftlogError, TimeoutError) as error:
             return [
                 deployment_problem(
@@ -120,7 +116,7 @@ class DeploymentKeeper:
                 self._verified_supervisor = None
                 if actor is not None:
                     with suppress(RayError, TimeoutError):
-                        await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
+                        await asyncio.wait_for(actor.call.remote("start_programs"), _CALL_TIMEOUT_S)
                 raise
 
             # The block has stopped the cluster. End the supervisor, and do not create another one.
@@ -138,7 +134,7 @@ class DeploymentKeeper:
         False.
         """
         try:
-            return bool(await asyncio.wait_for(actor.stop_programs.remote(), _STOP_TIMEOUT_S))
+            return bool(await asyncio.wait_for(actor.call.remote("stop_programs"), _STOP_TIMEOUT_S))
         except (RayError, TimeoutError) as error:
             view = None if self._controller is None else self._controller.view
             if view is not None and not view.image.deployments:
@@ -182,18 +178,26 @@ class DeploymentKeeper:
                 # If an actor with the supervisor's name exists, Ray returns it instead of creating one.
                 create = SupervisorActor.options(**supervisor_options(self._cluster)).remote
                 actor = await asyncio.to_thread(create, bootstrap, self._processes.spec.config)
-                if await asyncio.wait_for(actor.cluster_id.remote(), _CALL_TIMEOUT_S) == bootstrap.cluster_id:
+                if await _serves(actor, bootstrap.cluster_id):
                     break
-                ray.kill(actor)  # it is left over from an earlier cluster of this name
+                ray.kill(actor)  # it is left over from an earlier cluster of this name, or from raftlog 1.x
                 await asyncio.sleep(_POLL_S)
 
             # An earlier metadata actor may have died during a shutdown, and left the programs stopped.
-            await asyncio.wait_for(actor.start_programs.remote(), _CALL_TIMEOUT_S)
+            await asyncio.wait_for(actor.call.remote("start_programs"), _CALL_TIMEOUT_S)
             self._verified_supervisor = actor
             return actor
 
     async def _find_supervisor(self) -> Actor | None:
         try:
-            return await asyncio.to_thread(ray.get_actor, supervisor_name(self._cluster), NAMESPACE)
+            actor = await asyncio.to_thread(ray.get_actor, supervisor_name(self._cluster), NAMESPACE)
         except ValueError:
             return None
+        return None if runs_version_1(actor) else actor
+
+
+async def _serves(supervisor: Actor, cluster_id: str) -> bool:
+    """Return whether a supervisor belongs to the cluster with this id."""
+    if runs_version_1(supervisor):
+        return False
+    return bool(await asyncio.wait_for(supervisor.call.remote("cluster_id"), _CALL_TIMEOUT_S) == cluster_id)

@@ -53,7 +53,7 @@ class SupervisorLink:
 
         try:
             self._actor = self._actor or ray.get_actor(supervisor_name(self._cluster), namespace=NAMESPACE)
-            instruction: Instruction = ray.get(self._actor.report.remote(report), timeout=_TIMEOUT_S)
+            instruction: Instruction = ray.get(self._actor.call.remote("report", report), timeout=_TIMEOUT_S)
         except ValueError, ray.exceptions.RayError:  # ValueError means that no actor has this name
             self._actor = None
             return None

@@ -15,6 +15,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayActorError, RayTaskError
 
+from raftlog.actors.delegate import runs_version_1, version_1_error
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name
 from raftlog.actors.ray_connection import attach_ray, last_line
 from raftlog.actors.start_status import FailedAttempt
@@ -110,13 +111,24 @@ def metadata_actor(name: str) -> Actor:
 
     Raises:
         NotRunning: No cluster with this name is running.
+        IncompatibleVersion: raftlog 1.x has started the cluster.
     """
+    actor = find_metadata_actor(name)
+    if actor is None:
+        raise for_cluster(
+            NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True), name
+        )
+    if runs_version_1(actor):
+        raise version_1_error(name)
+    return actor
+
+
+def find_metadata_actor(name: str) -> Actor | None:
+    """Return the metadata actor of a cluster, whichever release has created it, or None if there is none."""
     try:
         return ray.get_actor(metadata_name(name), namespace=NAMESPACE)
     except ValueError:
-        raise for_cluster(
-            NotRunning(f"no raftlog cluster {name!r} on this Ray cluster", is_absent=True), name
-        ) from None
+        return None
 
 
 def _check_attached_to_ray() -> None:
@@ -136,7 +148,7 @@ def call_actor(
     timeout: float,
     is_timeout_paused: Callable[[], bool] | None = None,
 ) -> Any:
-    """Call a method of the metadata actor, and re-raise raftlog's errors without Ray's wrapper.
+    """Call a method of an actor's host, and re-raise raftlog's errors without Ray's wrapper.
 
     The call is retried while Ray restarts the actor. This is safe because all of the actor's methods are
     idempotent.
@@ -148,7 +160,7 @@ def call_actor(
     deadline = time.monotonic() + timeout
     while True:
         _check_attached_to_ray()
-        call = getattr(actor, method).remote(*args)
+        call = actor.call.remote(method, *args)
 
         try:
             # Wait in short steps, and move the deadline by each step during which the timeout was paused.

@@ -6,21 +6,22 @@ The implementation is in ``cluster_host.py``, which is imported only in the acto
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import ray
 
-from raftlog.actors.origin import Origin
+from raftlog.actors.delegate import Delegate
+from raftlog.errors import RaftlogError
+from raftlog.version import software_version
 
 if TYPE_CHECKING:
-    from raftlog.actors.broker import BrokerInfo
     from raftlog.actors.broker_processes import ClusterSpec
-    from raftlog.controller.controller import PlannedMove
 
 
-class MetadataHost:
-    """The class of the metadata actor. Every method delegates to
-    :class:`raftlog.actors.cluster_host.ClusterHost`.
+class MetadataDelegate(Delegate):
+    """The class of the metadata actor. Its host is a :class:`raftlog.actors.cluster_host.ClusterHost`.
+
+    Only clients of raftlog 1.x call ``bootstrap`` and ``spec``, which exist so that they get a clear error.
 
     Args:
         spec: The start arguments of the cluster to run.
@@ -29,34 +30,25 @@ class MetadataHost:
     def __init__(self, spec: ClusterSpec) -> None:
         from raftlog.actors.cluster_host import ClusterHost
 
-        self._host = ClusterHost(spec)
+        self.host = ClusterHost(spec)
 
-    async def bootstrap(
-        self, take_over: str = "", *, supervisor: Literal["find", "create"] | None = None
-    ) -> Any:
-        # A request for the deployment supervisor has no method of its own. Ray would reject calls between
-        # this release and earlier ones if the class had different methods in them.
-        if supervisor is not None:
-            return await self._host.deployment_supervisor(creates=supervisor == "create")
-        return await self._host.bootstrap(take_over)
+    async def bootstrap(self) -> Any:
+        """Lead the client to the brokers, whose handshake rejects it."""
+        try:
+            return await self.host.bootstrap()
+        except RaftlogError:
+            _reject_old_client()
 
-    async def spec(self) -> ClusterSpec:
-        return self._host.status().encode()
-
-    async def origin(self) -> Origin:
-        return await self._host.origin()
-
-    async def pid(self) -> int:
-        return await self._host.pid()
-
-    async def brokers(self) -> dict[int, BrokerInfo | str]:
-        return await self._host.brokers()
-
-    async def plan(self, begin: bool = False) -> list[PlannedMove]:
-        return await self._host.plan(begin)
-
-    async def stop(self, force: bool, ignore: tuple[str, ...] = ()) -> None:
-        await self._host.stop(force, ignore)
+    async def spec(self) -> NoReturn:
+        _reject_old_client()
 
 
-MetadataActor: Any = ray.remote(MetadataHost)
+def _reject_old_client() -> NoReturn:
+    # This must not be one of raftlog's errors, after which ``raftlog.start`` of 1.x would kill the actor.
+    raise RuntimeError(
+        f"this cluster runs raftlog {software_version()}, which does not accept clients of 1.x: upgrade "
+        "raftlog where this program runs"
+    ) from None
+
+
+MetadataActor: Any = ray.remote(MetadataDelegate)

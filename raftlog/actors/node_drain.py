@@ -4,8 +4,6 @@ When Kubernetes or systemd sends SIGTERM to ``ray start --block``, Ray marks the
 deadline 30 seconds later. The node exits as soon as its actors have ended, and kills them at the deadline.
 Brokers never receive the signal themselves, so each one watches for the drain of its own node.
 
-Ray does this from version 2.57 on. Earlier versions kill the node's processes within a second of the signal.
-
 Ray reports only the deadline of a drain, not its reason. A drain with a deadline is taken for a restart,
 unless the node is a spot instance. A drain without a deadline means that the node is being retired.
 """
@@ -22,7 +20,6 @@ from raftlog.actors.ray_internals import ray_private
 
 logger = logging.getLogger("raftlog.actors")
 
-_FIRST_RAY_THAT_DRAINS: Final = (2, 57)
 _POLL_S: Final = 1.0
 _STOPPING_WINDOW_S: Final = 60.0
 """A draining Ray node counts as about to stop once its drain deadline is at most this far away.
@@ -38,28 +35,13 @@ The broker begins to close at least this long before the node's drain deadline.
 """
 
 
-def sigterm_warning(ray_version: str) -> str:
-    """Return a warning if this version of Ray does not drain a node on SIGTERM, and otherwise ""."""
-    if tuple(map(int, ray_version.split(".")[:2])) >= _FIRST_RAY_THAT_DRAINS:
-        return ""
-    return (
-        f"Ray {ray_version} kills a node's brokers when it receives SIGTERM, as when a pod is deleted. That "
-        'counts as a crash: leaders are not handed over, and topics with flush="interval" are not flushed. '
-        "Upgrade to Ray 2.57 or later for a clean stop"
-    )
-
-
 def draining_nodes() -> Mapping[str, int]:
     """Return node id -> deadline in milliseconds since 1970 (0 if there is none), for each draining node.
 
     Ray has no public API for this. If the private one is missing or has changed, nodes leave without warning,
     and their replicas are replaced afterwards.
     """
-    # The GCS client's call raises an exception if the head stops during the request. The older call aborts
-    # this process instead, so it serves only the versions of Ray that have no other.
     get_draining = ray_private("worker", "global_worker", "gcs_client", "get_draining_nodes")
-    if get_draining is None:
-        get_draining = ray_private("state", "state", "get_draining_nodes")
     if get_draining is None:
         return {}
     deadlines = get_draining()

@@ -184,8 +184,7 @@ def _attach(*, may_launch: bool = True, **settings: Any) -> None:
     try:
         with waiting_for(what, is_routine=True), hook:
             init_ray(address="auto", **settings)
-    # AuthenticationError is a ConnectionError only from Ray 2.61 on
-    except (ConnectionError, AuthenticationError) as error:
+    except ConnectionError as error:  # This includes Ray's AuthenticationError.
         if not address_in_use:
             raise NoRay("no Ray cluster is running on this machine") from error
         where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use

@@ -18,7 +18,7 @@ import msgspec
 import ray
 from ray.exceptions import RayError
 
-from raftlog.actors import launch
+from raftlog.actors import discovery, launch
 from raftlog.actors.broker import BrokerInfo
 from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec
 from raftlog.actors.data_dirs import resolve_data_dir
@@ -148,7 +148,7 @@ class RollingRestart:
             RequestTimeout: A replica was not in sync in time, so no further broker was stopped.
         """
         with _only_restart(self._name):
-            previous = launch.spec_of(launch.metadata_actor(self._name))
+            previous = launch.spec_of(discovery.metadata_actor(self._name))
             described, _ = look_at(self._log, _DESCRIBE_TIMEOUT_S)
             # A broker reports "" if it knows of no archive, so ``max`` picks the URL if any broker has one.
             archive = max(broker.archive for broker in described.brokers)
@@ -242,8 +242,8 @@ class RollingRestart:
         the previous ones.
         """
         try:
-            actor = launch.broker_actor(self._name, broker_id)
-            config = launch.call_actor(actor, "launch", timeout=CALL_TIMEOUT_S).config
+            actor = discovery.broker_actor(self._name, broker_id)
+            config = discovery.call_actor(actor, "launch", timeout=CALL_TIMEOUT_S).config
         except NotRunning, RayError:
             return None
         return differing_settings(spec.config, config)
@@ -257,17 +257,17 @@ class RollingRestart:
         # If this process ended before the new actor exists, nothing would supervise the brokers, and programs
         # could no longer find the cluster.
         with self._uninterrupted():
-            ray.kill(launch.metadata_actor(self._name))
+            ray.kill(discovery.metadata_actor(self._name))
             launch.wait_until_name_is_free(self._name)
             if failing_broker is not None:  # Its latest actor has the options with which it cannot start.
                 with contextlib.suppress(NotRunning):
-                    ray.kill(launch.broker_actor(self._name, failing_broker))
+                    ray.kill(discovery.broker_actor(self._name, failing_broker))
             actor = launch.create_metadata_actor(spec)
             with waiting_for("Ray to start the new metadata actor"):
                 asked_by = launch.spec_of(actor).asked_by
 
         with waiting_for("the new metadata actor to find the brokers"):
-            origin = launch.call_actor(actor, "origin", timeout=launch.START_TIMEOUT_S)
+            origin = discovery.call_actor(actor, "origin", timeout=launch.START_TIMEOUT_S)
 
         # ``asked_by`` identifies the call that created the actor. If it differs, another program has created
         # a metadata actor while the name was free, and Ray has returned that one.
@@ -290,33 +290,31 @@ class RollingRestart:
         before = self._process_of(broker_id)
         self._report(f"restarting broker {broker_id}")
         with contextlib.suppress(NotRunning):  # The broker has just ended by itself.
-            _stop(launch.broker_actor(self._name, broker_id))
+            _stop(discovery.broker_actor(self._name, broker_id))
         return self._wait_for_new_process(broker_id, before)
 
-    def _process_of(self, broker_id: int) -> BrokerInfo | str:
+    def _process_of(self, broker_id: int) -> BrokerInfo | StartError:
         """Return where a broker is running, or why it is not."""
-        brokers = launch.call_actor(
-            launch.metadata_actor(self._name), "brokers", timeout=launch.START_TIMEOUT_S
+        brokers = discovery.call_actor(
+            discovery.metadata_actor(self._name), "brokers", timeout=launch.START_TIMEOUT_S
         )
-        process: BrokerInfo | str = brokers.get(broker_id, "starting")
+        process: BrokerInfo | StartError = brokers.get(broker_id, StartError("starting"))
         return process
 
-    def _wait_for_new_process(self, broker_id: int, old_process: BrokerInfo | str) -> str:
+    def _wait_for_new_process(self, broker_id: int, old_process: BrokerInfo | StartError) -> str:
         """Wait until the broker runs in a process other than ``old_process``, and return "". If the broker
         fails to start twice in a row, return the error instead.
 
-        ``old_process`` and the polled values describe a running process, or are a string that says why there
-        is none.
+        ``old_process`` and the polled values describe a running process, or say why there is none.
         """
         deadline = time.monotonic() + self._timeout_s
         with waiting_for(f"broker {broker_id} to start"):
             while True:
                 process = self._process_of(broker_id)
-                if isinstance(process, str):
-                    error = StartError.decode(process)
+                if isinstance(process, StartError):
                     # A first attempt can fail merely because the old process still holds the broker's folder.
-                    if error.is_repeated:
-                        return error.message
+                    if process.is_repeated:
+                        return process.message
                 elif process != old_process:
                     return ""
 
@@ -380,5 +378,5 @@ class RollingRestart:
 def _stop(broker: Actor) -> None:
     """Close a broker cleanly and end its process. A broker that does not close recovers as after a crash."""
     with contextlib.suppress(RayError):
-        launch.call_actor(broker, "stop", timeout=CALL_TIMEOUT_S)
+        discovery.call_actor(broker, "stop", timeout=CALL_TIMEOUT_S)
     ray.kill(broker)

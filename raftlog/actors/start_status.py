@@ -1,24 +1,14 @@
-"""What the metadata actor tells a client about a start that has failed or is still in progress.
-
-The actor and its client may run different releases, and Ray rejects calls between them if the actor's class
-has different methods. The status therefore travels inside the responses of existing methods. Only this module
-knows how it is encoded there.
-"""
+"""What the metadata actor tells a client about a start that has failed or is still in progress."""
 
 from __future__ import annotations
 
 import enum
-from typing import TYPE_CHECKING, Final, NamedTuple
-
-import msgspec
+from typing import TYPE_CHECKING, NamedTuple
 
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
-
-WATCHING_ARCHIVE: Final = "a sign of life from the cluster that last used the archive"
-"""The beginning of ``StartStatus.waits_for`` while a start checks that the archive is no longer in use."""
 
 
 class FailedAttempt(enum.Enum):
@@ -40,43 +30,24 @@ class FailedAttempt(enum.Enum):
 
     def attach_to(self, error: RaftlogError) -> RaftlogError:
         """Record this kind in the error that ``bootstrap`` raises, and return the error."""
-        # Clients of release 1.1 read the first two keys.
-        error.details["only_recovers"] = self is not FailedAttempt.REQUESTED
-        error.details["was_restarted"] = self.waits_for_nodes
-        error.details["is_automatic"] = self is FailedAttempt.AUTOMATIC
+        error.details["attempt"] = self.name
         return error
 
     @classmethod
     def of(cls, error: RaftlogError) -> FailedAttempt:
         """Return the kind that is recorded in an error, or REQUESTED if none is."""
-        if not error.details.get("only_recovers"):
-            return cls.REQUESTED
-        if not error.details.get("was_restarted"):
-            return cls.RETRY
-        return cls.AUTOMATIC if error.details.get("is_automatic") else cls.AFTER_RESTART
+        return cls[error.details.get("attempt", cls.REQUESTED.name)]
 
 
 class StartStatus(NamedTuple):
-    """The response of the actor's ``spec`` method.
+    """The response of the actor's ``status`` method.
 
     Attributes:
         spec: The arguments with which the actor runs its cluster.
         waits_for: What the start is currently waiting for, other than Ray, or empty if it is not waiting.
+        is_watching_archive: Whether the start is checking that the archive is no longer in use.
     """
 
     spec: ClusterSpec
-    waits_for: str
-
-    def encode(self) -> ClusterSpec:
-        """Return the response in the form that clients of all releases expect."""
-        return msgspec.structs.replace(self.spec, waits_for=self.waits_for)
-
-    @property
-    def is_watching_archive(self) -> bool:
-        """Whether the start is checking that the archive is no longer in use."""
-        return self.waits_for.startswith(WATCHING_ARCHIVE)
-
-    @classmethod
-    def decode(cls, response: ClusterSpec) -> StartStatus:
-        """Split a response into the arguments and the progress report."""
-        return cls(msgspec.structs.replace(response, waits_for=""), response.waits_for)
+    waits_for: str = ""
+    is_watching_archive: bool = False

@@ -127,7 +127,7 @@ def _find_actors(cluster: str, *, has_undelivered: bool) -> dict[Address, Actor]
     # during one of its calls, or while its producers still have records to deliver.
     _attachment.ensure(has_undelivered=has_undelivered)
     actor_by_ref = {
-        actor.info.remote(): actor
+        actor.call.remote("info"): actor
         for broker_id in running_brokers(cluster)
         if (actor := find_broker(cluster, broker_id)) is not None
     }
@@ -152,4 +152,4 @@ def _call(actor: Actor, message: bytes) -> asyncio.Future[bytes]:
     if not ray.is_initialized():
         # The call could start a new local Ray. The next connection attaches only to one that is running.
         raise ConnectionLost(_SHUT_DOWN)
-    return result_of(actor.exchange.remote(message))
+    return result_of(actor.call.remote("exchange", message))

@@ -181,9 +181,6 @@ def _is_kuberay_autoscaled() -> bool:
 
 def _kuberay_config() -> _AutoscalerConfig:
     """Fetch the autoscaler's configuration from the RayCluster object. This may block for minutes."""
-    # KubeRay sets this variable only in the autoscaler's container. Ray reads it on import, and before 2.58
-    # falls back to the deprecated API version v1alpha1.
-    os.environ.setdefault("KUBERAY_CRD_VER", "v1")
     from ray.autoscaler._private.kuberay.autoscaling_config import AutoscalingConfigProducer
 
     namespace = os.environ.get("RAY_CLUSTER_NAMESPACE") or _NAMESPACE_FILE.read_text().strip()

@@ -101,6 +101,10 @@ def _check_options(options: StartOptions) -> None:
     )
     if conflicting:
         raise ConfigError(f"recover_only cannot be combined with {conflicting}")
+    if options.upgrade and (conflicting := next(filter(options.is_set, ("new", "ephemeral", "cut")), None)):
+        raise ConfigError(
+            f"upgrade applies to existing data on disks, and cannot be combined with {conflicting}"
+        )
 
     if "/" in name:
         logger.warning(
@@ -169,7 +173,7 @@ def _usable_keeper(name: str, transport: Transport | None) -> Log | None:
 
     Looking a cluster up through Ray is slow, so new Logs are derived from a cached one.
     """
-    from raftlog.actors import launch
+    from raftlog.actors import ray_connection
 
     key = os.getpid(), name
     with _lock:
@@ -178,7 +182,7 @@ def _usable_keeper(name: str, transport: Transport | None) -> Log | None:
     is_valid = (
         keeper is not None
         and not keeper.closed
-        and address == launch.ray_address()
+        and address == ray_connection.ray_address()
         and (transport is None or keeper.bootstrap.transport == transport)
         and not _is_outdated(keeper)
     )
@@ -190,7 +194,7 @@ def _is_outdated(keeper: Log) -> bool:
 
     Ray is queried only if this process has no open connection to the cluster.
     """
-    from raftlog.actors import launch
+    from raftlog.actors import discovery
 
     with _lock:
         logs = [keeper, *(log for log in _returned_logs if log._keeper is keeper)]
@@ -198,7 +202,7 @@ def _is_outdated(keeper: Log) -> bool:
         return False
 
     try:
-        current = launch.find(keeper.name, _LOOKUP_TIMEOUT_S)
+        current = discovery.find(keeper.name, _LOOKUP_TIMEOUT_S)
     except NotRunning:  # keep the cached Log: its handles wait for the cluster to come back
         return False
     return (current.cluster_id, current.addresses) != (keeper.cluster_id, keeper.bootstrap.addresses)
@@ -367,14 +371,14 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
         NotRunning: No cluster of that name is running.
         ConfigError: ``transport`` is not a valid transport.
     """
-    from raftlog.actors import launch
+    from raftlog.actors import discovery
 
     if transport is None:
         transport = Environment.read().transport
     elif transport not in get_args(Transport):
         raise ConfigError(f"transport must be one of {', '.join(get_args(Transport))}, got {transport!r}")
     try:
-        return msgspec.structs.replace(launch.find(name, timeout), transport=transport)
+        return msgspec.structs.replace(discovery.find(name, timeout), transport=transport)
     except NotRunning as error:
         if not re.search(r":\d+$", str(name)):
             raise
@@ -410,10 +414,10 @@ def shutdown(name: str = "default", force: bool = False) -> None:
 
 def _cache_and_open(bootstrap: Bootstrap) -> Log:
     """Remember how to reach a cluster that was just found through Ray, and return a new Log for it."""
-    from raftlog.actors import launch
+    from raftlog.actors import ray_connection
 
     key = (os.getpid(), bootstrap.name)
-    address = launch.ray_address()
+    address = ray_connection.ray_address()
     with _lock:
         keeper = _keepers.get(key)
         if keeper is None or keeper.closed or keeper.bootstrap != bootstrap:

@@ -109,6 +109,14 @@ def start(
     label_selector: start_flags.LabelSelector = None,
     broker_cpus: start_flags.BrokerCpus = None,
     broker_memory: start_flags.BrokerMemory = None,
+    upgrade: Annotated[
+        bool,
+        flag_option(
+            "--upgrade",
+            help="Upgrade data that raftlog 1.x has written, which cannot be undone. Like --recover-only, it "
+            "never creates or restores a cluster.",
+        ),
+    ] = False,
 ) -> None:
     """Start a cluster on the running Ray cluster.
 
@@ -150,6 +158,7 @@ def start(
         label_selector=parse_settings(label_selector) if label_selector else None,
         broker_cpus=broker_cpus or 0,
         broker_memory=broker_memory or 0,
+        upgrade=upgrade,
         # The options that the user has typed take precedence over those in the options file.
         explicit=start_flags.typed_options(ctx),
     )

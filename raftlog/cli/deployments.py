@@ -269,7 +269,8 @@ def resume(
     ctx: typer.Context,
     name: Annotated[str | None, typer.Argument(metavar="NAME", help="Name of the deployment.")] = None,
     held: Annotated[
-        bool, flag_option("--held", help="Resume all deployments that are held after a restore.")
+        bool,
+        flag_option("--held", help="Resume all deployments that are held after a restore or an upgrade."),
     ] = False,
     cluster: ClusterOption = "default",
 ) -> None:

@@ -176,7 +176,7 @@ def check_inside_ray_cluster() -> None:
 
 def _attach_quietly() -> None:
     with waiting_for("Ray's libraries to load"):
-        from raftlog.actors.launch import attach_ray
+        from raftlog.actors.ray_connection import attach_ray
 
     attach_ray(log_to_driver=False, may_launch=_may_launch)
 

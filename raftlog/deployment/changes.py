@@ -4,12 +4,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 from msgspec.structs import replace
 
 from raftlog.client.work.protocol import LoopId
 from raftlog.deployment.declaration import (
+    FORMAT,
     LOOPS_STORED_MAX,
     VERSIONS_KEPT,
     Declaration,
@@ -24,8 +25,19 @@ from raftlog.errors import ConfigError, DeployInProgress
 
 
 def is_held(declaration: Declaration, cluster_id: str) -> bool:
-    """Return whether the deployment was declared in another cluster, from whose archive this one came."""
-    return declaration.cluster_id != cluster_id
+    """Return whether the deployment has to be resumed before it may run in this cluster."""
+    return held_since(declaration, cluster_id) is not None
+
+
+def held_since(declaration: Declaration, cluster_id: str) -> Literal["restored", "upgraded"] | None:
+    """Return what has happened to the cluster that makes it hold the deployment, or None if nothing has.
+
+    After an upgrade to a new major version, the program may need edits. After a restore, the deployment was
+    declared in another cluster, which may still run it.
+    """
+    if declaration.format < FORMAT:
+        return "upgraded"
+    return "restored" if declaration.cluster_id != cluster_id else None
 
 
 def is_switched_off(declaration: Declaration, cluster_id: str) -> bool:
@@ -304,7 +316,7 @@ def release(declaration: Declaration, cluster_id: str, new_uid: str) -> Declarat
     if not is_held(declaration, cluster_id):
         return declaration
     # The previous cluster may share this Ray cluster, where it has used the job ids of the old uid.
-    return replace(declaration, cluster_id=cluster_id, uid=new_uid)
+    return replace(declaration, cluster_id=cluster_id, uid=new_uid, format=FORMAT)
 
 
 def with_version(declaration: Declaration, number: int, **fields: Any) -> Declaration:

@@ -24,6 +24,10 @@ from raftlog.telemetry.catalogue import Sample
 
 _TIMEOUT_S: Final = 5.0
 _CONCURRENT_GROUPS_MAX: Final = 16
+_HELD_DETAILS: Final = {
+    "restored": "the cluster was restored from its archive",
+    "upgraded": "the program was deployed with raftlog 1.x, and may need the edits in the changelog",
+}
 
 
 class Progress(NamedTuple):
@@ -139,8 +143,8 @@ def _state_of(
     """Return a deployment's state, and a sentence that explains it or an empty string."""
     if declaration.mode == "deleting":
         return "deleting", ""
-    if changes.is_held(declaration, context.cluster_id):
-        return "held", "the cluster was restored from its archive"
+    if (cause := changes.held_since(declaration, context.cluster_id)) is not None:
+        return "held", _HELD_DETAILS[cause]
     if declaration.mode == "paused":
         return "paused", ""
     if declaration.rollout is not None:

@@ -24,7 +24,6 @@ from raftlog.deployment.store import DeclarationStore, Stored
 from raftlog.errors import (
     ConfigError,
     DeploymentsUnavailable,
-    NeedsUpgrade,
     PackageUnreadable,
     RaftlogError,
     StaleDeclaration,
@@ -417,7 +416,7 @@ def _report_interval_s(declaration: Declaration, report: ProgramReport) -> float
 
 def unavailable(error: RaftlogError) -> RaftlogError:
     """Return the error that a command raises when the supervisor has run into ``error``."""
-    if isinstance(error, DeploymentsUnavailable | NeedsUpgrade):
+    if isinstance(error, DeploymentsUnavailable):
         return type(error)(error.message, **error.details)
     return DeploymentsUnavailable(f"the deployment supervisor cannot use the cluster's metadata: {error}")
 

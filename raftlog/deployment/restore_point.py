@@ -10,7 +10,7 @@ from typing import Final
 from raftlog import aio
 from raftlog.deployment.declaration import Declaration
 from raftlog.deployment.status import DeployPoint
-from raftlog.errors import NeedsUpgrade, RaftlogError
+from raftlog.errors import RaftlogError
 
 MARK_TIMEOUT_S: Final = 15.0
 
@@ -40,9 +40,6 @@ async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) 
                 has_point = name in (await log.describe_points()).marks
             if not has_point:
                 return None
-    except NeedsUpgrade:
-        # The cluster's feature level is too low for restore points.
-        return None
     except (RaftlogError, TimeoutError) as error:
         why = str(error) or f"the archive took longer than {MARK_TIMEOUT_S:g} s"
         return DeployPoint("", (), f"the deploy continues without a restore point: {why}")

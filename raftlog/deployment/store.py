@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.observer import Observer
-from raftlog.deployment.declaration import Declaration, decode, encode, needs_upgrade
-from raftlog.errors import Busy, NeedsUpgrade
+from raftlog.deployment.declaration import Declaration, decode, encode
+from raftlog.errors import Busy
 from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.state.metadata_commands import CODEC, SetDeployment
 
@@ -44,7 +44,7 @@ class DeclarationStore:
         """Fetch the declarations. The result is never older than an earlier read or write.
 
         Raises:
-            RaftlogError: The brokers did not respond, or the cluster's feature level is too low.
+            RaftlogError: The brokers did not respond.
         """
         async with self._lock:
             if self._newest_seen_index is None:
@@ -90,10 +90,7 @@ class DeclarationStore:
 
     async def _send(self, command: SetDeployment) -> int:
         client = self._client
-        try:
-            response, _ = await client.call_leader(
-                client.metadata_view, MetadataCommandRequest(), (CODEC.encode(command),), timeout=_TIMEOUT_S
-            )
-        except NeedsUpgrade as error:
-            raise needs_upgrade(error.details["level"], command.needs_level) from None
+        response, _ = await client.call_leader(
+            client.metadata_view, MetadataCommandRequest(), (CODEC.encode(command),), timeout=_TIMEOUT_S
+        )
         return int(response.result)

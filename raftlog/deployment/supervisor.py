@@ -96,6 +96,10 @@ class Supervisor:
             tasks.create_task(self._measure_progress())
             tasks.create_task(self._sweep_packages())
 
+    def cluster_id(self) -> str:
+        """Return the id of the cluster that this supervisor serves."""
+        return self._log.cluster_id
+
     def report(self, report: ProgramReport) -> Instruction:
         """Take a program's report, and tell the program what to do."""
         return self._reconciler.instruct(report)

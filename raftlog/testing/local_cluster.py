@@ -23,13 +23,13 @@ import uvloop
 from raftlog.api.log import Log
 from raftlog.broker.bootstrap.founding import (
     FoundingPlan,
-    check_upgraded,
     choose_plan,
     found,
     startable_brokers,
 )
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest, read_metadata_log
+from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade_error
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.broker.tuning import open_files
@@ -192,7 +192,8 @@ class LocalCluster:
                 broker_id: identity for broker_id, identity in identities.items() if identity is not None
             }
         self._plan = choose_plan("local", identities)
-        check_upgraded(filter(None, identities.values()), str(self.data_dir), upgrade=self._upgrade)
+        if needs_consent_to_upgrade(filter(None, identities.values())) and not self._upgrade:
+            raise upgrade_error("local", str(self.data_dir))
 
         logs = [await self._metadata_log(broker_id) for broker_id, identity in identities.items() if identity]
         newest_log = newest(logs)

@@ -181,13 +181,6 @@ def test_bootstrap_waits_for_kubernetes_and_does_not_guess(kuberay, run):
     assert run(kuberay.nodes_for_bootstrap())["a"].group == WorkerGroup("cpus", 2)
 
 
-@pytest.mark.parametrize(
-    ("version", "warns"), [("2.54.1", True), ("2.56.0", True), ("2.57.0", False), ("3.0.0.dev0", False)]
-)
-def test_user_is_told_if_ray_does_not_drain_on_sigterm(version, warns):
-    assert (f"Ray {version} kills" in node_drain.sigterm_warning(version)) == warns
-
-
 def test_a_node_that_outlives_its_deadline_no_longer_counts_as_stopping(monkeypatch):
     monkeypatch.setattr(node_drain, "time", SimpleNamespace(time=lambda: 1000.0))
     deadlines_s = (0, 900, 990, 1030, 1100)

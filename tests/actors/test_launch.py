@@ -226,9 +226,9 @@ def test_only_commands_leave_ray_without_waiting_for_the_output_of_actors(
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", lambda **_: None)
     monkeypatch.setattr(atexit, "register", at_exit.append)
-    launch.attach_ray()
+    ray_connection.attach_ray()
     assert at_exit == []
-    launch.attach_ray(log_to_driver=False)
+    ray_connection.attach_ray(log_to_driver=False)
     assert at_exit == [ray.shutdown]
 
 
@@ -269,16 +269,13 @@ def test_a_grpc_server_is_recognised_as_ray() -> None:
 def test_a_missing_token_raises_the_no_ray_error(
     init_calls: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before Ray 2.61, AuthenticationError is not a subclass of ConnectionError."""
-
-    class OlderError(ray.exceptions.RayError):
-        message = "Token authentication is enabled but no authentication token was found"
-
+    error = ray.exceptions.AuthenticationError(
+        "Token authentication is enabled but no authentication token was found"
+    )
     monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:1")
-    monkeypatch.setattr(ray_connection, "AuthenticationError", OlderError)
-    monkeypatch.setattr(ray, "init", MagicMock(side_effect=OlderError()))
+    monkeypatch.setattr(ray, "init", MagicMock(side_effect=error))
     with pytest.raises(NoRay, match=r"no authentication token was found .*auth_token"):
-        launch.attach_ray()
+        ray_connection.attach_ray()
 
 
 def test_a_ray_client_connects_again_if_its_server_dies_at_its_start(
@@ -292,13 +289,13 @@ def test_a_ray_client_connects_again_if_its_server_dies_at_its_start(
     monkeypatch.setenv("RAY_ADDRESS", "ray://127.0.0.1:1")
     init = MagicMock(side_effect=[died, died, None, died, died, died, other])
     monkeypatch.setattr(ray, "init", init)
-    launch.attach_ray()
+    ray_connection.attach_ray()
     assert init.call_count == 3
     with pytest.raises(NoRay, match=r"died 3 times at its start: .*23000\.err.*read that file") as caught:
-        launch.attach_ray()
+        ray_connection.attach_ray()
     assert "ray start" not in format_error_for_shell(caught.value)
     with pytest.raises(NoRay, match="invalid runtime_env"):
-        launch.attach_ray()
+        ray_connection.attach_ray()
     assert init.call_count == 7
 
 

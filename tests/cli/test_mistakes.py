@@ -140,7 +140,7 @@ def test_address_as_cluster_name_and_overridden_raftlog_cluster_are_pointed_out(
     def find_none(name, timeout):
         raise NotRunning(f"there is no cluster {name!r}")
 
-    monkeypatch.setattr("raftlog.actors.launch.find", find_none)
+    monkeypatch.setattr("raftlog.actors.discovery.find", find_none)
     with pytest.raises(NotRunning, match="servers="):
         connect.find("127.0.0.1:1", 1)
     monkeypatch.setenv("RAFTLOG_CLUSTER", "staging")

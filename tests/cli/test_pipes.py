@@ -31,8 +31,9 @@ app(obj=Session(connect=lambda name: log, start=None, shutdown=None, plan=None))
 """
 ON_RAY = """
 import os, pickle, sys, types
-sys.modules["raftlog.actors.launch"] = launch = types.ModuleType("raftlog.actors.launch")
-launch.attach_ray = lambda **_: None
+name = "raftlog.actors.ray_connection"
+sys.modules[name] = ray_connection = types.ModuleType(name)
+ray_connection.attach_ray = lambda **_: None
 import raftlog
 from raftlog.cli import interrupts
 from raftlog.cli.main import main

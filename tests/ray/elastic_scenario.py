@@ -33,7 +33,7 @@ from ray.cluster_utils import Cluster
 from tenacity import Retrying, retry_if_exception_message, stop_after_attempt
 
 import raftlog
-from raftlog.actors.launch import broker_actor, metadata_actor
+from raftlog.actors.discovery import broker_actor, metadata_actor
 
 if TYPE_CHECKING:
     from raftlog import Log
@@ -164,7 +164,7 @@ class Scenario:
             ray.kill(metadata_actor(NAME), no_restart=False)
             self._wait(lambda: self._metadata_pid() not in (None, before), "it is back")
             # This returns once the actor has found the brokers.
-            ray.get(metadata_actor(NAME).bootstrap.remote(), timeout=STEP_S)
+            ray.get(metadata_actor(NAME).call.remote("bootstrap"), timeout=STEP_S)
             self._settled(4)
         with self._step("all brokers are restarted, one after another"):
             for broker in sorted(self._alive()):
@@ -174,7 +174,7 @@ class Scenario:
     def _restart(self, broker_id: int) -> None:
         pid = self._pid(broker_id)
         actor = broker_actor(NAME, broker_id)
-        ray.get(actor.stop.remote())
+        ray.get(actor.call.remote("stop"))
         ray.kill(actor)
         self._wait(lambda: self._pid(broker_id) not in (None, pid), f"broker {broker_id} is back")
 
@@ -245,7 +245,7 @@ class Scenario:
 
     def _metadata_pid(self) -> int | None:
         try:
-            return int(ray.get(metadata_actor(NAME).pid.remote(), timeout=1.0))
+            return int(ray.get(metadata_actor(NAME).call.remote("pid"), timeout=1.0))
         except ray.exceptions.RayError, ValueError:
             return None
 

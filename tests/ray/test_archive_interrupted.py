@@ -18,7 +18,7 @@ from ray_nodes import values_of
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.actors.launch import metadata_actor
+from raftlog.actors.discovery import metadata_actor
 from raftlog.errors import NotRunning
 
 PARTITIONS = 12
@@ -74,7 +74,7 @@ def test_shutdown_still_archives_everything_after_ctrl_c(archive: str, tmp_path:
 def test_cluster_keeps_running_if_its_metadata_actor_dies_during_shutdown(
     archive: str, tmp_path: Path
 ) -> None:
-    pid = ray.get(metadata_actor(CLUSTER).pid.remote())
+    pid = ray.get(metadata_actor(CLUSTER).call.remote("pid"))
     with being_saved(archive):
         os.kill(pid, signal.SIGKILL)
     with raftlog.connect(CLUSTER, timeout=PATIENCE_S) as log:

@@ -38,21 +38,21 @@ print(count, round(slowest, 2))
 INTERRUPTED_START = """
 import sys, ray
 sys.path.append(sys.argv[1])
-from raftlog.actors import launch
+from raftlog.actors import discovery, launch
 from raftlog.actors.broker import BrokerActor, find_broker, running_brokers
 from raftlog.actors.options import broker_options
 from waiting import until
 
 ray.init(logging_level="ERROR")
 broker = find_broker("default", 0)
-given, node_id = ray.get(broker.launch.remote()), ray.get(broker.info.remote()).node_id
-ray.kill(launch.metadata_actor("default"))
+given, node_id = ray.get(broker.call.remote("launch")), ray.get(broker.call.remote("info")).node_id
+ray.kill(discovery.metadata_actor("default"))
 launch.wait_until_name_is_free("default")
 for broker_id in range(3):
     ray.kill(find_broker("default", broker_id))
 until("the names are free", lambda: not running_brokers("default"))
 broker = BrokerActor.options(**broker_options("default", 0, node_id)).remote(given)
-ray.get(broker.start.remote())
+ray.get(broker.call.remote("start"))
 for broker_id in (1, 2):
     pending = broker_options("default", broker_id, node_id) | {"label_selector": {"role": "absent"}}
     BrokerActor.options(**pending).remote(given)

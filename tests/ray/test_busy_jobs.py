@@ -16,7 +16,7 @@ from ray_nodes import local_ray
 from waiting import until
 
 import raftlog
-from raftlog.actors.launch import broker_actor
+from raftlog.actors.discovery import broker_actor
 from raftlog.errors import NotRunning
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
@@ -27,7 +27,7 @@ STEP = 100 << 20
 
 def broker_pid():
     try:
-        info = ray.get(broker_actor("default", 0).info.remote())
+        info = ray.get(broker_actor("default", 0).call.remote("info"))
     except NotRunning, RayError:
         return None
     return info and info.pid

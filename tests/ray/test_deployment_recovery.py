@@ -16,16 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-import ray
-from packaging.version import Version
 from ray._private.node import Node
 from ray_nodes import BIN, RayNodes
 from waiting import until
 
 pytestmark = pytest.mark.slow
 
-HAS_TABLES = Version(ray.__version__) >= Version("2.58")
-"""Whether the table loader is deployed too. The extra ``tables`` needs a newer Ray than deployments do."""
 
 ATTACH_TO_WORKER = """
 from ray._private import services
@@ -75,7 +71,9 @@ with raftlog.connect().producer(linger_ms=50) as producer:
 CALL_SUPERVISOR = """
 import ray
 ray.init("auto", logging_level="ERROR")
-print(ray.get(ray.get_actor("default:{actor}", namespace="raftlog").pid.remote()))
+import os
+actor = ray.get_actor("default:{actor}", namespace="raftlog")
+print(ray.get(actor.__ray_call__.remote(lambda _: os.getpid())))
 """
 
 
@@ -182,9 +180,8 @@ class Site:
         commands = {
             "count": ["python", "count.py"],
             "double": ["raftlog", "work", "jobs:double", "--queue", "tasks"],
+            "lake": ["python", "load.py", str(self.table)],
         }
-        if HAS_TABLES:
-            commands["lake"] = ["python", "load.py", str(self.table)]
         with ThreadPoolExecutor() as pool:
             for done in pool.map(lambda name: self.deploy(name, *commands[name]), commands):
                 assert done.returncode == 0, done.stdout + done.stderr
@@ -217,7 +214,7 @@ class Site:
         def doubled():
             return sorted(int(each) // 2 for each in self.nodes.values("tasks.results"))
 
-        for what in (lambda: self.nodes.values("counts"), doubled, *[rows] * HAS_TABLES):
+        for what in (lambda: self.nodes.values("counts"), doubled, rows):
             wanted = list(range(1, self.sent + 1))
             assert poll("all results have appeared", what, set(wanted).issubset) == wanted
 

@@ -15,7 +15,7 @@ from ray_nodes import all_caught_up, values_of
 from waiting import PATIENCE_S, leader_of, until
 
 import raftlog
-from raftlog.actors.launch import broker_actor
+from raftlog.actors.discovery import broker_actor
 from raftlog.errors import ConfigError, ConnectionLost, RaftlogError
 from raftlog.net.network import RealNetwork
 
@@ -159,7 +159,9 @@ def test_brokers_count_clients_of_the_actor_transport(cluster_name: str, through
     ids = {
         client
         for broker in brokers()
-        for client in ray.get(broker_actor(cluster_name, broker.id).clients.remote(), timeout=PATIENCE_S)
+        for client in ray.get(
+            broker_actor(cluster_name, broker.id).call.remote("clients"), timeout=PATIENCE_S
+        )
     }
     producer.close()
     # The worker process of an earlier test may still count as active, so look only for this process.

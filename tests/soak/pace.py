@@ -79,7 +79,7 @@ def shrink_entry_cache(broker: Broker) -> None:
 def hurry_broker(actor: BrokerHost) -> None:
     """Change the constants of the broker in this process, and make its log files as small as Ray's."""
     override(BROKER_CONSTANTS)
-    shrink_entry_cache(actor._broker)
+    shrink_entry_cache(actor.host._broker)
     for handler in logging.getLogger("raftlog").handlers:
         if isinstance(handler, RotatingFileHandler):
             handler.maxBytes, handler.backupCount = LOG_FILE_BYTES, 1

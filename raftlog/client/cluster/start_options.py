@@ -34,6 +34,7 @@ class StartOptions(msgspec.Struct, frozen=True):
     label_selector: Mapping[str, str] | None = None
     broker_cpus: float = 0
     broker_memory: int | str = 0
+    upgrade: bool = False
     explicit: frozenset[str] = frozenset()
     """The names of options that override the options file even if they have their default value."""
     restores: bool = False

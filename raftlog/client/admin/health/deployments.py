@@ -66,7 +66,8 @@ def deployment_problems(statuses: Iterable[DeploymentStatus], cluster: str) -> I
         subject = f"deployment {held[0]} is" if len(held) == 1 else f"{len(held)} deployments are"
         resume = shell_command("raftlog deployments resume --held", cluster=cluster)
         yield deployment_problem(
-            f"{subject} held, because the cluster was restored", f"run {resume} if this is the real cluster"
+            f"{subject} held, because the cluster was restored or upgraded",
+            f"run {resume} if this is the real cluster, and the programs are ready for this release",
         )
 
 
