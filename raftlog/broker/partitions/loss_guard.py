@@ -120,8 +120,8 @@ class LossGuard:
         """Record why damaged records cannot be given up now."""
         is_unproven = "is_unproven" in error.details
         is_absent = "is_absent" in error.details
-        # A replica with a note counts as out of sync. With unproven or absent records, that would block the
-        # rolling upgrade to the feature level at which their loss can be accepted.
+        # A replica with a note counts as out of sync. With unproven or absent records, that would block every
+        # rolling restart until a user has accepted the loss.
         self.note = None if is_unproven or is_absent else ReplicaFault.of_postponed_repair(error)
         if "blocked" in error.details:
             self._partition.absent_ranges = tuple(error.blocked) if is_absent else ()
