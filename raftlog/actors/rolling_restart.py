@@ -301,7 +301,7 @@ class RollingRestart:
         process: BrokerInfo | StartError = brokers.get(broker_id, StartError("starting"))
         return process
 
-    def _wait_for_new_process(self, broker_id: int, old_process: BrokerInfo | StartError) -> str:
+    def _wait_for_new_process(self, broker_id: int, old_process: BrokerInfo | StartError | None) -> str:
         """Wait until the broker runs in a process other than ``old_process``, and return "". If the broker
         fails to start twice in a row, return the error instead.
 
@@ -346,7 +346,7 @@ class RollingRestart:
         self._replace_metadata_actor(restored, failing_broker=broker_id)
 
         # The broker has no previous process to compare with, so any running process counts as new.
-        still_fails = self._wait_for_new_process(broker_id, "")
+        still_fails = self._wait_for_new_process(broker_id, None)
         outcome = "It does not start with the previous ones either" if still_fails else "It is running again"
         others = f"; brokers {', '.join(map(str, restarted))} have the new options" if restarted else ""
         raise ConfigError(

@@ -50,6 +50,7 @@ class FakeBroker:
         self.start = Call(5.0)
         self.progress = Call(0.1, ("reading the journal", 0.0))
         self.stop = Call(0.1)
+        self.call = SimpleNamespace(remote=lambda method, *given: getattr(self, method).remote(*given))
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ import raftlog
 from raftlog.actors import discovery, launch, ray_connection, waiting
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.metadata import MetadataActor
-from raftlog.actors.start_status import WATCHING_ARCHIVE, StartStatus
+from raftlog.actors.start_status import StartStatus
 from raftlog.cli import session
 from raftlog.cli.advice import format_error_for_shell
 from raftlog.errors import DataDirLocked, NoRay, NotRunning, RequestTimeout
@@ -320,16 +320,16 @@ def test_watching_the_archive_does_not_count_against_the_timeout_of_a_start(
     clock = SimpleNamespace(now_s=0.0)
     spec = ClusterSpec("c", None, "/data")
 
-    def get(call: str, timeout: float) -> object:
-        if call is actor.spec.remote():
-            waits_for = f"{WATCHING_ARCHIVE} s3://bucket" if clock.now_s <= watch_s else ""
-            return StartStatus(spec, waits_for).encode()
+    def get(call: MagicMock, timeout: float) -> object:
+        if call.method == "status":
+            return StartStatus(spec, is_watching_archive=clock.now_s <= watch_s)
         if clock.now_s + timeout < 200:
             clock.now_s += timeout
             raise GetTimeoutError
         return "started"
 
     actor = MagicMock()
+    actor.call.remote = lambda method, *_: MagicMock(method=method)
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "get", get)
     monkeypatch.setattr(discovery, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
