@@ -1,11 +1,27 @@
 #!/bin/bash
 # install.sh REQUIREMENT...: runs `pip install` on a machine of `ray up`, if the requirements or raftlog's code have changed.
-# Ray is stopped first, because a running broker would otherwise import modules of two releases. The script also
-# installs the command /usr/local/bin/raftlog.
+# Ray is stopped first, because a running broker would otherwise import modules of two releases. Brokers of two major
+# versions cannot work together, so the head then shuts the whole cluster down. The script also installs the command
+# /usr/local/bin/raftlog.
 set -euo pipefail
 source "$(dirname "$(realpath "$0")")/common.sh"
 stamp=~/raftlog-venv/raftlog-installed
 pip_install() { ~/raftlog-venv/bin/pip install --quiet --disable-pip-version-check "$@"; }
+
+changes_major_version() {
+  local installed new
+  installed=$(cd / && ~/raftlog-venv/bin/python -c 'import importlib.metadata as m; print(m.version("raftlog"))' 2> /dev/null) ||
+    return 1
+  new=$(sed -En 's/^version = "([0-9]+)\..*/\1/p' "$here/../../pyproject.toml")
+  [[ ${installed%%.*} != "$new" ]]
+}
+
+shut_down_cluster() {
+  say "raftlog changes to another major version, so the whole cluster has to stop"
+  ~/raftlog-venv/bin/python "$here/shut_down.py" ||
+    fail "the cluster keeps running with its current release, because it cannot be shut down for the reason above." \
+      "Stop your programs, or run \`raftlog shutdown --force\` on the head. Then run \`ray up\` again."
+}
 
 command=/usr/local/bin/raftlog
 if [[ -e $command ]] && ! grep -qF raftlog.env "$command"; then
@@ -32,7 +48,12 @@ if [[ -e ~/raftlog-venv/bin/ray ]]; then
   elif ~/raftlog-venv/bin/python "$here/listed.py" head-address &> /dev/null; then
     next_head=(--head)
   fi
-  bash "$here/service.sh" stop-when-safe "${next_head[@]}"
+  if changes_major_version; then
+    [[ ${RAY_HEAD_IP:-} ]] || shut_down_cluster
+    bash "$here/service.sh" stop-for-upgrade
+  else
+    bash "$here/service.sh" stop-when-safe "${next_head[@]}"
+  fi
 fi
 rm -f "$stamp"
 pip_install "$@"

@@ -13,8 +13,6 @@
 # machines, autoscaler v2 omits the last worker, v1 never retries a failed one, and neither reports a failure
 # to `ray up`. Both would also compete with systemd. This script therefore sets up the workers
 # itself, with ssh and rsync.
-#
-# After a rollback, this script runs with the previous release of raftlog, so it must not use anything newer.
 
 from __future__ import annotations
 
@@ -128,14 +126,14 @@ def has_data(config: Config, machine: str) -> bool:
 
 def check_options(config: Config) -> None:
     """Exit if the options file is wrong. Otherwise, only the next restart would show the mistake."""
-    from raftlog.actors.node_settings import check_options_file
+    from raftlog.actors.node_settings import check_cluster_options
     from raftlog.errors import ConfigError
 
     advice = (
         "Correct deploy/options.yaml and run `ray up` again, or the cluster cannot return after a failure."
     )
     try:
-        check_options_file(Path(os.environ["RAFTLOG_OPTIONS"]))
+        check_cluster_options(Path(os.environ["RAFTLOG_OPTIONS"]))
     except ConfigError as error:
         sys.exit(f"ERROR: {error}\n{advice}")
     find_broker = subprocess.run(["pgrep", "-f", "^ray::BrokerHost"], capture_output=True, check=False)
@@ -172,7 +170,11 @@ def machines_without_brokers(config: Config, *, may_be_stopped: bool) -> Failure
         with raftlog.connect(CLUSTER) as log:
             cluster = log.describe_cluster()
     except raftlog.errors.RaftlogError as error:
-        if error.details.get("is_shut_down"):
+        if error.details.get("awaits_upgrade"):
+            advice = (
+                "raftlog is stopped. To upgrade its data for good, run `raftlog start --upgrade` on the head."
+            )
+        elif error.details.get("is_shut_down"):
             advice = "raftlog was shut down. To start it, run `raftlog start --recover-only` on the head."
         elif not any(has_data(config, each) for each in machines(config)):
             advice = (

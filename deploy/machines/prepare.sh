@@ -35,10 +35,6 @@ for file in "${startup_files[@]}"; do
   grep -qsxF "$line" "$file" || printf '\n%s\n' "$line" >> "$file"
 done
 
-# Release 1.4 and earlier ones kept their settings in ~/.bashrc. The user's own lines stay, but no longer reach Ray.
-# shellcheck disable=SC2016
-former='^export (PATH=~/raftlog-venv/bin:\$PATH|RAY_AUTH_MODE=token|RAFTLOG_OPTIONS=\S*|.*;#archive)$'
-if grep -qE "$former" ~/.bashrc; then sed -Ei --follow-symlinks "\%$former%d" ~/.bashrc; fi
 for name in $(sed -En 's/^\s*export\s+(\w+)=.*/\1/p' ~/.bashrc | grep -vx PATH | sort -u); do
   if grep -q "^export $name=" "$settings"; then
     say "WARNING: ~/.bashrc sets $name, but the value in $settings overrides it. Delete the line in ~/.bashrc."

@@ -19,6 +19,7 @@ usage="Usage:
                                         A running node restarts only if its command or that file has changed.
   service.sh stop-when-safe             Wait until the other brokers can take over, and stop Ray until the next start or boot.
                                         If --head or --address=HEAD follows and names a new head, do not wait.
+  service.sh stop-for-upgrade           Stop Ray at once, until the next start or boot.
   service.sh stop                       Stop Ray at once, and disable the unit."
 source "$(dirname "$(realpath "$0")")/common.sh"
 
@@ -159,8 +160,6 @@ start() {
     if names_new_head "$@"; then rm -f "$state/ray-head/versions"; fi
     mv "$state"/new/* "$state"
     rm -f "$state/has-new-python"
-    # settings.sh has taken over the variables of release 1.4, but the file may have the only copy of one that was overridden.
-    [[ ! -e $state/environment ]] || mv "$state/environment" "$state/environment.previous"
     sync -f "$state"
   fi
   rm -r "$state/new"
@@ -205,6 +204,7 @@ command -v pgrep > /dev/null || fail "pgrep is missing. Install the package proc
 case ${1:-} in
   start) require_own_unit; start "${@:2}" ;;
   stop-when-safe) require_own_unit; load_settings; wait_until_safe "${@:2}"; stop_ray ;;
+  stop-for-upgrade) require_own_unit; load_settings; stop_ray ;;
   stop)
     load_settings
     if systemctl is-enabled --quiet raftlog 2> /dev/null; then

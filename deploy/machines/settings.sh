@@ -1,8 +1,8 @@
 #!/bin/bash
 # settings.sh [NAME=VALUE...]: sets variables in ~/raftlog.env, which is the whole environment of Ray on this machine.
 #
-# The first call fills the file with the variables that Ray has had so far, and with those of this shell that Ray or raftlog
-# may need. Later calls take nothing from the shell, so that a different login restarts no broker.
+# The first call fills the file with the variables of this shell that Ray or raftlog may need.
+# Later calls take nothing from the shell, so that a different login restarts no broker.
 set -euo pipefail
 source "$(dirname "$(realpath "$0")")/common.sh"
 header="# The environment of Ray and raftlog on this machine."
@@ -17,32 +17,16 @@ is_needed() {
   esac
 }
 
-# Release 1.4 gave the unit a copy of the login's environment, and users' programs may rely on any variable in it.
-print_former_environment() {
-  local pair
-  [[ -e $state/environment ]] || return 0
-  while IFS= read -rd '' pair; do
-    case $pair in
-      HOME=* | USER=* | LOGNAME=* | SHELL=* | MAIL=* | LANG=* | PWD=* | SHLVL=* | _=*) ;;
-      WORKER_IP=* | OMP_NUM_THREADS=1 | PYTHONWARNINGS=ignore) ;; # These came from Ray's launcher.
-      RAY_*) if is_needed "${pair%%=*}"; then printf '%s\0' "$pair"; fi ;;
-      *) printf '%s\0' "$pair" ;;
-    esac
-  done < <(as_in_unit bash -c 'source "$0" && env -0' "$state/environment")
-}
-
 print_first_settings() {
   local -A found=([RAY_DEFAULT_PYTHON_VERSION_MATCH_LEVEL]=minor) # By default, Ray rejects another patch release of Python.
-  local pair name folder folders path=
-  while IFS= read -rd '' pair; do found[${pair%%=*}]=${pair#*=}; done < <(print_former_environment)
+  local name folder folders path=
   for name in $(compgen -e); do
     if is_needed "$name"; then found[$name]=${!name}; fi
   done
-  IFS=: read -ra folders <<< "$PATH:${found[PATH]:-}"
+  IFS=: read -ra folders <<< "$PATH"
   for folder in "${folders[@]}"; do
     [[ $folder != /* || :$path$system_path:/usr/local/games:/usr/games: == *:"$folder":* ]] || path+=$folder:
   done
-  unset 'found[PATH]'
   echo "$header"
   echo "# The unit reads this file as a shell script whenever it starts Ray. \`ray up\` or \`service.sh start\` applies an edit."
   [[ ! $path ]] || echo "export PATH=${path@Q}\"\$PATH\""

@@ -386,8 +386,8 @@ def _place_of_this_process(launch: BrokerLaunch) -> BrokerPlace:
     )
 
 
-class BrokerHost:
-    """Implements the broker actor, which hosts one broker from :meth:`start` until the process exits.
+class HostedBroker:
+    """The host of the broker actor, which runs one broker from :meth:`start` until the process exits.
 
     Args:
         launch: The broker's id, location and settings.
@@ -630,14 +630,17 @@ class BrokerHost:
                 await broker.close()
 
 
-class BrokerDelegate(Delegate):
-    """The class of the broker actor. Its host is a :class:`BrokerHost`."""
+class BrokerHost(Delegate):
+    """The class of the broker actor. Its host is a :class:`HostedBroker`.
+
+    Ray names the process after this class, and the scripts in deploy/machines look for that name.
+    """
 
     def __init__(self, launch: BrokerLaunch) -> None:
-        self.host = BrokerHost(launch)
+        self.host = HostedBroker(launch)
 
 
-BrokerActor: Any = ray.remote(BrokerDelegate)
+BrokerActor: Any = ray.remote(BrokerHost)
 
 
 def running_brokers(cluster: str) -> list[int]:

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftlog.client.cluster.cluster_client import Bootstrap
 
 
-class SupervisorDelegate(Delegate):
+class DeploymentSupervisor(Delegate):
     """The class of the actor. Its host is a :class:`raftlog.deployment.supervisor.Supervisor`.
 
     Args:
@@ -33,4 +33,4 @@ class SupervisorDelegate(Delegate):
         self.host, self._tasks = host.start_supervisor(bootstrap, settings)
 
 
-SupervisorActor: Any = ray.remote(SupervisorDelegate)
+SupervisorActor: Any = ray.remote(DeploymentSupervisor)

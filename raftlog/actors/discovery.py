@@ -75,6 +75,7 @@ def _waiting_error(name: str, cause: RaftlogError, *, is_shut_down: bool) -> Not
         hint=cause.hint or "it starts by itself as soon as that is resolved",
         is_waiting=True,
         is_shut_down=is_shut_down,
+        awaits_upgrade=cause.details.get("awaits_upgrade", False),
     )
 
 

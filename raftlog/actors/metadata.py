@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from raftlog.actors.broker_processes import ClusterSpec
 
 
-class MetadataDelegate(Delegate):
+class MetadataHost(Delegate):
     """The class of the metadata actor. Its host is a :class:`raftlog.actors.cluster_host.ClusterHost`.
 
     Only clients of raftlog 1.x call ``bootstrap`` and ``spec``, which exist so that they get a clear error.
@@ -51,4 +51,4 @@ def _reject_old_client() -> NoReturn:
     ) from None
 
 
-MetadataActor: Any = ray.remote(MetadataDelegate)
+MetadataActor: Any = ray.remote(MetadataHost)

@@ -38,10 +38,11 @@ def settings_on_node(of_cluster: dict[str, object], environment: Environment) ->
     return {"log_format": environment.log_format, "log_level": environment.log_level} | own | shared
 
 
-def check_options_file(path: Path) -> None:
+def check_cluster_options(path: Path) -> None:
     """Raise ConfigError if a broker would reject an options file, given the Python packages installed here.
 
-    Do not rename this function: the Helm chart calls it before passing the settings to any pod.
+    The Helm chart calls this function before it passes the settings to any pod. Rename it only with a new
+    major version: the chart of 1.x rejects an image of 2.x, because it does not find the name that it knows.
     """
     from raftlog.client.cluster.options_file import with_options_file
     from raftlog.client.cluster.start_options import StartOptions

@@ -38,6 +38,7 @@ def release(**changes):
     config = {"kafka_port": 9092} if changes.pop("kafka", True) else {}
     options = yaml.safe_dump({"config": config | changes.pop("config", {})})
     defaults = {"brokers": 3, "ray_version": "2.61.0", "head_state": "redis", "may_create": True}
+    defaults |= {"major_version": 2, "upgrade_to": 0}
     defaults |= {"user": "admin", "digest": "first", "cluster_spec": {}, "worker_groups": {}}
     return reconcile.Release(**defaults | changes, name="raftlog", generates_password=True, options=options)
 
@@ -76,6 +77,7 @@ class World:
         self.pods = {}
         self.running_ray = None
         self.has_data = False
+        self.data_version = 2
         self.is_up = False
         self.users, self.is_login_required, self.options = set(), False, None
         self.drained = set()
@@ -100,7 +102,9 @@ class World:
 
     def apply_manifest(self, wanted, image="one", workers=()):
         annotations = {ray_cluster.REVISION: image, ray_cluster.HEAD_STATE: wanted.head_state}
-        template = {"metadata": {"annotations": annotations if image else {}}, "spec": {"image": image}}
+        if wanted.major_version > 1:  # The chart of 1.9 has no such annotation.
+            annotations[ray_cluster.MAJOR_VERSION] = str(wanted.major_version)
+        template = {"metadata": {"annotations": annotations}, "spec": {"image": image}}
         self.jobs.setdefault(f"raftlog-apply-{wanted.digest}", f"{next(self._numbers):05}")
         names = [*(f"broker-{number}" for number in range(wanted.brokers)), *workers]
         self.rendered_groups = {name: [image, 1, 1] for name in names}
@@ -146,8 +150,8 @@ class World:
                 pod = {"group": group["groupName"], "annotations": annotations, "age": 0, "stops_in": None}
                 pod["revision"] = annotations.get(ray_cluster.REVISION)
                 self.pods[f"pod-{next(self._numbers)}"] = pod
-        starts_itself = all(pod["revision"] and pod["age"] >= RUNNING_AGE for pod in self.pods.values())
-        if self.has_data and not self.is_up and starts_itself:
+        starts_itself = all(pod["age"] >= RUNNING_AGE for pod in self.pods.values())
+        if self.has_data and not self.is_up and starts_itself and self._pod_versions() == {self.data_version}:
             self.is_up = True
             self._use(self.objects[STATE]["data"]["options.yaml"])
 
@@ -157,6 +161,9 @@ class World:
 
     def revisions(self):
         return {pod["group"]: pod["revision"] for pod in self.pods.values()}
+
+    def _pod_versions(self):
+        return {int(pod["annotations"].get(ray_cluster.MAJOR_VERSION, 1)) for pod in self.pods.values()}
 
     def _use(self, options):
         self.options = options
@@ -174,13 +181,10 @@ class World:
 
     def _describe(self, name, pod):
         is_ready = (
-            pod["age"] >= READY_AGE
-            and not is_broken(pod)
-            and (self.is_up or pod["group"] == "headgroup" or not pod["revision"])
+            pod["age"] >= READY_AGE and not is_broken(pod) and (self.is_up or pod["group"] == "headgroup")
         )
         metadata = {"name": name, "uid": name, "labels": {"ray.io/group": pod["group"]}}
-        if pod["revision"]:
-            metadata["annotations"] = pod["annotations"]
+        metadata["annotations"] = pod["annotations"]
         if pod["stops_in"]:
             metadata["deletionTimestamp"] = "now"
         state = {"running" if pod["age"] >= RUNNING_AGE else "waiting": {}}
@@ -291,7 +295,10 @@ class World:
             return int(arguments["archive"] != self.archive or arguments["removed_user"] in self.users)
         if step == "command" and "--create" in arguments["arguments"] and not self.has_data:
             self.created, self.has_data, self.is_up = self.created + 1, True, True
+            (self.data_version,) = self._pod_versions()
             self._use(arguments["options"])
+        if step == "running" and arguments["may_upgrade"]:
+            (self.data_version,) = self._pod_versions()
         if step in ("running", "settle", "healthy") or "--create" in arguments.get("arguments", ()):
             self.wait()
         if step == "settle" and any(map(is_broken, self.pods.values())):

@@ -69,7 +69,7 @@ def revisions(**values):
 
 @pytest.mark.slow
 @needs_helm
-def test_the_objects_keep_the_names_that_they_had_in_1_1():
+def test_the_objects_keep_the_names_by_which_an_upgrade_finds_them():
     assert objects().keys() >= {
         ("RayCluster", "raftlog"),
         *(("PersistentVolumeClaim", f"raftlog-data-{number}") for number in range(3)),
@@ -124,7 +124,7 @@ def test_a_brokers_pod_has_the_settings_of_its_revision_and_requires_kafka_login
     found = objects(kafka={"enabled": True}, archive={"url": "s3://a"}, options={"config": config})
     path = tmp_path / "options.yaml"
     path.write_text(found["ConfigMap", apply_job(found)]["data"]["options.yaml"])
-    reconcile.check_image(importlib.metadata.version("ray"), path)
+    reconcile.check_image(importlib.metadata.version("ray"), 2, path)
     (container,) = pod_templates(found)["broker-0"]["spec"]["containers"]
     environment = Environment.read(
         {each["name"]: each["value"].replace("$$", "$") for each in container["env"]}
@@ -134,16 +134,15 @@ def test_a_brokers_pod_has_the_settings_of_its_revision_and_requires_kafka_login
     assert differing_settings(checked_options(StartOptions(options_file=path)).config, settings) == []
 
 
-def test_the_job_rejects_an_image_that_does_not_fit_the_values(tmp_path, monkeypatch):
+def test_the_job_rejects_an_image_that_does_not_fit_the_values(tmp_path):
     path, ray_version = tmp_path / "options.yaml", importlib.metadata.version("ray")
     path.write_text("config: {num_partitons: 3}")
     with pytest.raises(reconcile.Failed, match="but rayVersion is 1"):
-        reconcile.check_image("1", path)
+        reconcile.check_image("1", 2, path)
     with pytest.raises(reconcile.Failed, match="num_partitons"):
-        reconcile.check_image(ray_version, path)
-    monkeypatch.setitem(sys.modules, "raftlog.actors.node_settings", None)  # Release 1.2 lacks this module.
+        reconcile.check_image(ray_version, 2, path)
     with pytest.raises(reconcile.Failed, match="same release as the chart"):
-        reconcile.check_image(ray_version, path)
+        reconcile.check_image(ray_version, 3, path)
 
 
 @pytest.mark.quick_cases("values0")
@@ -170,9 +169,6 @@ def test_a_changed_value_starts_a_new_job_without_any_hook(values):
     assert yaml.safe_load(files["release.yaml"])["digest"] == digest
     assert all(
         (kind, pod["serviceAccountName"]) in found for kind in ("ServiceAccount", "Role", "RoleBinding")
-    )
-    assert "raftlog-setup" not in {name for _, name in found}, (
-        "a rollback to 1.2 deletes objects of this name"
     )
 
 

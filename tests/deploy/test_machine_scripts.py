@@ -54,26 +54,6 @@ def test_only_the_first_login_contributes_variables_and_only_those_that_ray_need
     assert "does not get this shell's value of AWS_REGION" in warning
 
 
-def test_the_variables_of_release_1_4_move_to_the_file(home: Path) -> None:
-    (home / ".raftlog-service/environment").write_text(
-        "export KEY=$'it\\'s\\n$x='\nexport PATH=/cuda/bin:/usr/bin\nexport PYTHONWARNINGS=ignore\n"
-    )
-    (home / ".bashrc").write_text(
-        "export PATH=~/raftlog-venv/bin:$PATH\nexport RAY_AUTH_MODE=token\nexport RAFTLOG_OPTIONS=/old.yaml\n"
-        "export RAFTLOG_ARCHIVE=s3://bucket AWS_REGION=west;#archive\nexport AWS_PROFILE=mine"
-    )
-    assert "~/.bashrc sets AWS_PROFILE" in run(home, f"source ~/.bashrc; {PREPARE}")
-    expected = {"KEY": "it's\n$x=", "RAFTLOG_ARCHIVE": "s3://bucket", "AWS_PROFILE": "mine"}
-    expected |= {
-        "RAFTLOG_OPTIONS": "/options.yaml",
-        "PATH": f"{home}/raftlog-venv/bin:/cuda/bin:{os.defpath}",
-    }
-    assert settings(home).items() >= expected.items()
-    assert "PYTHONWARNINGS" not in settings(home)
-    own_line, reading_line = (home / ".bashrc").read_text().splitlines()
-    assert (own_line, "raftlog.env" in reading_line) == ("export AWS_PROFILE=mine", True)
-
-
 def test_lines_that_the_user_has_written_are_kept(home: Path) -> None:
     (home / "raftlog.env").write_text("AWS_REGION=mine\nexport RAY_AUTH_MODE=disabled OTHER=kept")
     run(home, PREPARE, AWS_REGION="of the login")
@@ -148,3 +128,37 @@ def test_the_setup_on_aws_waits_while_the_first_boot_holds_the_lock_of_apt(home:
 def test_needrestart_leaves_only_our_unit_alone(home: Path, unit: str, restarts: str) -> None:
     lookup = f'%rules = %{{$nrconf{{override_rc}}}}; print @rules{{grep {{ "{unit}" =~ $_ }} keys %rules}}'
     assert run(home, f"perl -e 'do \"{SCRIPTS}/needrestart.conf\"; {lookup}'") == restarts
+
+
+@pytest.mark.parametrize(
+    ("installed", "machine", "shutdown_code", "steps"),
+    [
+        ("2.0.0", {}, 0, ["service.sh stop-when-safe --head", "pip"]),
+        ("1.9.0", {}, 0, ["shut_down.py", "service.sh stop-for-upgrade", "pip"]),
+        ("1.9.0", {"RAY_HEAD_IP": "192.0.2.10"}, 0, ["service.sh stop-for-upgrade", "pip"]),
+        ("1.9.0", {}, 1, ["shut_down.py"]),
+    ],
+    ids=["the same major version", "the head", "a worker", "programs are running"],
+)
+def test_a_new_major_version_is_installed_only_after_the_whole_cluster_has_stopped(
+    home, installed, machine, shutdown_code, steps
+):
+    scripts = home / "checkout/deploy/machines"
+    shutil.copytree(SCRIPTS, scripts)
+    (home / "checkout/raftlog").mkdir()
+    (home / "checkout/pyproject.toml").write_text('version = "2.1.0"\n')
+    (scripts / "common.sh").write_text((SCRIPTS / "common.sh").read_text() + "as_root() { false; }\n")
+    stand_ins = {
+        scripts / "venv.sh": "",
+        scripts / "service.sh": 'echo service.sh "$@" >> ~/steps',
+        home / "raftlog-venv/bin/ray": "",
+        home / "raftlog-venv/bin/pip": 'case "$*" in *--dry-run*) ;; *) echo pip >> ~/steps ;; esac',
+        home / "raftlog-venv/bin/python": f"case $1 in -c) echo {installed} ;; "
+        f"*shut_down.py) echo shut_down.py >> ~/steps; exit {shutdown_code} ;; esac",
+    }
+    for path, text in stand_ins.items():
+        path.write_text(f"#!/bin/sh\n{text}\n")
+        path.chmod(0o755)
+
+    run(home, f"bash {scripts}/install.sh raftlog", code=shutdown_code, **machine)
+    assert (home / "steps").read_text().splitlines() == steps

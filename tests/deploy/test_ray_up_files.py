@@ -149,9 +149,10 @@ def test_all_deployment_files_use_the_same_ray_and_raftlog_versions() -> None:
     assert {found for text in texts for found in re.findall(pattern, text)} == set(tested)
     version = re.search(r'^version = "(.*)"', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)
     assert version is not None
-    assert set().union(*(re.findall(r"\braftlog:(\d[\d.]*)", each) for each in texts)) == {version[1]}
+    assert set().union(*(re.findall(r"\braftlog:(\d[\w.]*\w)", each) for each in texts)) == {version[1]}
     chart = load(CHART / "Chart.yaml")
-    assert chart["version"] == chart["appVersion"] == version[1]
+    # Helm requires a semantic version, which has a hyphen before "dev".
+    assert chart["version"].replace("-", ".") == chart["appVersion"] == version[1]
 
 
 def test_on_aws_broker_instances_and_their_disks_are_never_reclaimed() -> None:

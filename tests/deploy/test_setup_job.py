@@ -51,10 +51,12 @@ def install(world):
     world.helm(release())
 
 
-def install_1_1(world, ray_version="2.61.0"):
-    world.apply_manifest(release(ray_version=ray_version), image=None)
-    world.has_data = world.is_up = True
-    world.wait()
+def install_1_9(world):
+    world.helm(release(major_version=1), "old")
+
+
+def upgrade_to_2(world):
+    world.helm(release(upgrade_to=2), "two")
 
 
 @pytest.mark.slow
@@ -214,26 +216,35 @@ def test_rejected_options_do_not_reach_the_automatic_start(world):
 
 
 @pytest.mark.slow
-def test_a_cluster_from_1_1_gets_a_rolling_upgrade(new_world):
-    for world in interrupted_everywhere(new_world, install_1_1, install):
-        assert (world.deleted, world.created) == (GROUPS, 0)
+def test_a_new_major_version_recreates_the_raycluster_and_upgrades_the_data(new_world):
+    for world in interrupted_everywhere(new_world, install_1_9, upgrade_to_2):
+        assert (world.is_up, world.data_version, world.created) == (True, 2, 1)
+        assert world.revisions() == dict.fromkeys(GROUPS, "two")
+        assert not world.deleted, "no pod should be replaced beside a pod of the other major version"
 
 
-def test_a_stopped_cluster_from_1_1_gets_all_its_pods_at_once(new_world):
+@pytest.mark.parametrize("phase", ["prepare", "apply"])
+@pytest.mark.parametrize("upgrade_to", [0, 1, 3])
+def test_a_new_major_version_changes_nothing_unless_the_values_name_it(new_world, phase, upgrade_to):
+    world, wanted = new_world(), release(upgrade_to=upgrade_to)
+    install_1_9(world)
+    if phase == "apply":
+        world.apply_manifest(wanted, "two")
+    with pytest.raises(reconcile.Failed, match=r"from 1\.x to 2\.x.*set the value upgradeTo to 2"):
+        getattr(world.setup(wanted), phase)()
+    world.wait()
+    assert (world.is_up, world.data_version, world.revisions()) == (True, 1, dict.fromkeys(GROUPS, "old"))
+
+
+def test_a_new_installation_does_not_upgrade_the_volumes_of_1_9_unasked(new_world):
     world = new_world()
-    install_1_1(world)
-    world.is_up = False
-    install(world)
-    assert world.is_up
-
-
-def test_the_upgrade_from_1_1_is_not_a_first_installation(new_world):
-    world = new_world()
-    install_1_1(world, "2.60.0")
-    world.has_data = False
+    install_1_9(world)
+    world.setup(release(major_version=1)).remove()
     with pytest.raises(reconcile.Failed, match="running"):
         install(world)
-    assert not world.created
+    assert (world.data_version, world.created) == (1, 1)
+    upgrade_to_2(world)
+    assert (world.is_up, world.data_version) == (True, 2)
 
 
 def test_the_job_neither_blocks_helm_nor_conflicts_with_kuberay(world):
@@ -257,11 +268,9 @@ def test_a_phase_starts_again_when_the_head_was_unavailable(world, monkeypatch):
     assert "a: 1" in world.options
 
 
-@pytest.mark.parametrize("history", ["this chart", "the chart of 1.2", "lost", "another user"])
+@pytest.mark.parametrize("history", ["this chart", "lost", "another user"])
 def test_a_removed_first_user_does_not_return(world, history):
-    if history == "the chart of 1.2":
-        del world.objects[STATE]["data"]["users"]
-    elif history == "lost":
+    if history == "lost":
         del world.objects[STATE]
     elif history == "another user":
         world.helm(release(user="ann"))
@@ -270,14 +279,6 @@ def test_a_removed_first_user_does_not_return(world, history):
     world.helm(release(), "two")
     install(world)
     assert not world.users
-
-
-def test_a_cluster_from_1_1_gets_the_first_user_besides_its_own(new_world):
-    world = new_world()
-    install_1_1(world)
-    world.users.add("ann")
-    install(world)
-    assert world.users == {"admin", "ann"}
 
 
 @pytest.mark.parametrize("phase", ["prepare", "apply"])

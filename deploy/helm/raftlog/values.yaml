@@ -2,7 +2,7 @@
 
 # The image for all Ray pods, built from deploy/kuberay/Dockerfile. Build it from the same release of raftlog as this
 # chart, and use a new tag for each build: a new image under the old tag replaces no pod.
-image: raftlog:1.9.0
+image: raftlog:2.0.0.dev0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
@@ -12,6 +12,10 @@ rayVersion: "2.61.0"
 # Whether the first installation creates a cluster if it finds empty volumes. Later installations and upgrades never do.
 # Set this to false if you are going to restore a cluster from its archive.
 createCluster: true
+
+# The major version of raftlog to which an existing cluster may be upgraded, such as 2. That upgrade stops the whole Ray
+# cluster, and cannot be undone (docs/operate/upgrade.md). With any other value, the chart rejects it, and changes nothing.
+upgradeTo: 0
 
 # Any change of this string replaces all Ray pods, one at a time. Use it after you have rotated a Secret.
 restartedAt: ""

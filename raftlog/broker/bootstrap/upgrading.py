@@ -32,4 +32,5 @@ def upgrade_error(cluster: str, data_dir: str) -> IncompatibleVersion:
         "the archive if you may want to go back; then run "
         f"{shell_command('raftlog start --upgrade', cluster=cluster)} once, with the options of your last "
         "start, or pass upgrade=True (see docs/operate/upgrade.md)",
+        awaits_upgrade=True,
     )

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from raftlog import ClusterDescription, Log
+    from raftlog.errors import NotRunning
 
 EXIT_NO_BROKERS: Final = 10
 EXIT_BROKER_LOST: Final = 11
@@ -28,7 +29,11 @@ def python_version() -> str:
     return f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
-def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None:
+def wait(
+    why_not: Callable[[Log], str],
+    timeout_s: float = float("inf"),
+    on_not_running: Callable[[NotRunning], None] | None = None,
+) -> None:
     """Call ``why_not`` until it returns an empty string, and print each new reason that it gives."""
     import raftlog
     from raftlog.errors import ConnectionLost, NotRunning, RequestTimeout
@@ -40,6 +45,8 @@ def wait(why_not: Callable[[Log], str], timeout_s: float = float("inf")) -> None
                 reason = why_not(log)
         except (NotRunning, ConnectionLost, RequestTimeout) as error:
             reason = str(error)
+            if on_not_running is not None and isinstance(error, NotRunning):
+                on_not_running(error)
         if not reason:
             return
         if time.monotonic() >= deadline:
@@ -95,7 +102,7 @@ def find_brokers(except_hosts: list[str] | None = None) -> None:
         if except_hosts is None:
             return True
         try:
-            info = ray.get(ray.get_actor(name, "raftlog").info.remote(), timeout=CALL_TIMEOUT_S)
+            info = ray.get(ray.get_actor(name, "raftlog").call.remote("info"), timeout=CALL_TIMEOUT_S)
         except ValueError, ActorDiedError, ActorUnschedulableError:
             return False
         except RayError:
@@ -117,10 +124,10 @@ def check_starts() -> None:
     def errors() -> dict[int, str]:
         try:
             actor = ray.get_actor("default:metadata", "raftlog")
-            brokers = ray.get(actor.brokers.remote(), timeout=CALL_TIMEOUT_S)
+            brokers = ray.get(actor.call.remote("brokers"), timeout=CALL_TIMEOUT_S)
         except ValueError, RayError:
             return {}
-        return {broker: why for broker, why in brokers.items() if "ConfigError: " in str(why)}
+        return {broker: why.message for broker, why in brokers.items() if "ConfigError: " in str(why)}
 
     def current_attempt(broker: int) -> object:
         """Return the actor that is starting a broker, or None between two attempts. Each has a new actor."""
@@ -186,9 +193,23 @@ def settle(patience_s: float) -> None:
     wait(why_not)
 
 
-def running() -> None:
-    """Wait until the automatic start has recovered the cluster."""
-    wait(lambda log: "" if log.describe_cluster().brokers else "no broker has started", START_TIMEOUT_S)
+def running(may_upgrade: bool = False) -> None:
+    """Wait until the automatic start has recovered the cluster.
+
+    With ``may_upgrade``, upgrade the data if the automatic start finds that of an earlier major version.
+    """
+    on_not_running = upgrade_if_awaited if may_upgrade else None
+    wait(
+        lambda log: "" if log.describe_cluster().brokers else "no broker has started",
+        START_TIMEOUT_S,
+        on_not_running,
+    )
+
+
+def upgrade_if_awaited(error: NotRunning) -> None:
+    """Start the cluster with ``--upgrade`` if it is waiting for that. A failure is retried by the caller."""
+    if error.details.get("awaits_upgrade"):
+        subprocess.run(["raftlog", "start", "--upgrade"], check=False)
 
 
 def healthy(groups: list[str]) -> None:
@@ -213,8 +234,6 @@ def drain(groups: list[str]) -> None:
             if broker.state == "lost" and broker.replicas:  # This broker may belong to one of the groups.
                 return f"broker {broker.id} does not respond, and still has replicas"
         brokers = [broker for broker in brokers if broker.state != "lost"]
-        if not all(getattr(broker, "worker_group", "") for broker in brokers):
-            sys.exit("brokers before raftlog 1.2 cannot be removed: upgrade first, and then remove brokers")
         leaving = [broker for broker in brokers if broker.worker_group in groups]
         remaining = len(brokers) - len(leaving)
         for name in log.topics() if leaving else ():

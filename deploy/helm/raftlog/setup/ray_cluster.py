@@ -12,6 +12,7 @@ from apis import Failed, Kubernetes, Rejected, Unavailable, wait
 HEAD_GROUP: Final = "headgroup"
 REVISION: Final = "raftlog/revision"
 HEAD_STATE: Final = "raftlog/head-state"
+MAJOR_VERSION: Final = "raftlog/major-version"
 DIGEST: Final = "raftlog/digest"
 ACCEPT_TIMEOUT_S: Final = 300.0
 
@@ -25,6 +26,7 @@ class Pod:
     group: str
     revision: str | None
     head_state: str | None
+    major_version: int | None
     address: str
     is_running: bool
     is_ready: bool
@@ -37,13 +39,15 @@ class Pod:
         states = [each["state"] for each in status.get("containerStatuses", []) if each["name"] == ray]
         conditions = {each["type"]: each["status"] for each in status.get("conditions", [])}
         is_terminating = "deletionTimestamp" in metadata
+        annotations = metadata.get("annotations", {})
         return cls(
             name=metadata["name"],
             uid=metadata["uid"],
             group=metadata["labels"]["ray.io/group"],
-            revision=metadata.get("annotations", {}).get(REVISION),
+            revision=annotations.get(REVISION),
             # A pod that is stopping may belong to a RayCluster that has been deleted.
-            head_state=None if is_terminating else metadata.get("annotations", {}).get(HEAD_STATE),
+            head_state=None if is_terminating else annotations.get(HEAD_STATE),
+            major_version=None if is_terminating else int(annotations.get(MAJOR_VERSION, 1)),
             address=status.get("podIP", ""),
             is_running=any("running" in state for state in states) and not is_terminating,
             is_ready=conditions.get("Ready") == "True" and not is_terminating,

@@ -50,8 +50,9 @@ class Setup:
         """Do what has to happen before the RayCluster is created or changed."""
         release, cluster = self._release, self._cluster
         self._check_image()
+        self._check_major_version()
         self._delete_apply_jobs()
-        self._create_state()
+        self._state.create()
         if (found := cluster.find()) and "deletionTimestamp" in found["metadata"]:
             cluster.delete()  # An interrupted run has begun to delete it.
         elif found:
@@ -75,7 +76,8 @@ class Setup:
         cluster.wait_for_digest(release.digest)
         self._delete_apply_jobs(before=f"{release.name}-apply-{release.digest}")
         self._check_image()
-        self._create_state()
+        self._check_major_version()
+        self._state.create()
         state.create_secrets()
         cluster.check_worker_groups(release.worker_groups)
         cluster.wait_until_accepted()
@@ -97,7 +99,7 @@ class Setup:
             arguments = ["autostart", "--create", "--nodes", str(len(groups))]
             self._run("command", arguments=arguments, options=release.options)
         else:
-            self._run("running")
+            self._run("running", may_upgrade=release.upgrade_to == release.major_version)
         state.save(created="true")
         self._remove_surplus_pods(groups)
 
@@ -133,9 +135,19 @@ class Setup:
             if not before or timestamp < created.get(before, ""):
                 self._kubernetes.call("DELETE", f"jobs/{name}?propagationPolicy=Background")
 
-    def _create_state(self) -> None:
-        # Pods without a revision come from the manifest of raftlog 1.1, so this is not a first installation.
-        self._state.create(is_adopted=any(pod.revision is None for pod in self._cluster.pods()))
+    def _other_major_version(self) -> int | None:
+        """Return the major version of raftlog in the existing pods, or None if it is this release's."""
+        found = {pod.major_version for pod in self._cluster.pods() if pod.major_version is not None}
+        return min(found - {self._release.major_version}, default=None)
+
+    def _check_major_version(self) -> None:
+        """Reject a change of raftlog's major version, unless the user has asked for it."""
+        found, wanted = self._other_major_version(), self._release.major_version
+        if found is not None and self._release.upgrade_to != wanted:
+            raise Failed(
+                f"raftlog changes from {found}.x to {wanted}.x, which stops the whole Ray cluster and "
+                f"cannot be undone: follow docs/operate/upgrade.md, and set the value upgradeTo to {wanted}"
+            )
 
     def _check_values(self) -> None:
         """Reject changes that the Job cannot apply. This comes before the pods lose the archive's Secret."""
@@ -150,6 +162,9 @@ class Setup:
 
     def _why_recreate(self) -> str:
         """Return why pods of this release cannot join the existing Ray cluster, or an empty string."""
+        if (major_version := self._other_major_version()) is not None:
+            return f"raftlog changes from {major_version}.x to {self._release.major_version}.x"
+
         spec, wanted = self._cluster.get()["spec"], self._release.head_state
         options = spec.get("gcsFaultToleranceOptions")
         backend = "none" if options is None else options.get("backend") or "redis"
@@ -229,9 +244,7 @@ class Setup:
             return True
 
         if pod.group != HEAD_GROUP:
-            # The next pod may open the Kafka port. After a rollback to raftlog 1.2, only the cluster's
-            # security settings would protect that port.
-            self._secure()
+            self._secure()  # The next pod may open the Kafka port.
         return self._run("settle", expected_code=EXIT_BROKER_LOST, patience_s=patience_s) == 0
 
     def _has_brokers(self, **arguments: Any) -> bool:
@@ -305,7 +318,7 @@ def main(phase: str) -> int:
     folder = Path(__file__).parent
     release = Release.read(folder)
     # This Job runs in the new image, so it can check the values before any pod depends on them.
-    check = partial(check_image, release.ray_version, folder / "options.yaml")
+    check = partial(check_image, release.ray_version, release.major_version, folder / "options.yaml")
     try:
         kubernetes = Kubernetes()
         head = Head(kubernetes, release.name, f"http://{release.name}-head-svc:8265")

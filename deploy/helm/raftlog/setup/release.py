@@ -22,6 +22,10 @@ class Release:
     ray_version: str
     head_state: str
     """Where the head keeps Ray's state: "redis", "none", or "rocksdb" with the volume's size and class."""
+    major_version: int
+    """The major version of the raftlog that the chart runs."""
+    upgrade_to: int
+    """The major version to which the user allows an existing cluster to be upgraded, or 0."""
     may_create: bool
     user: str
     generates_password: bool
@@ -44,20 +48,20 @@ def option(options: str, name: str) -> Any:
     return parsed.get(name, (parsed.get("config") or {}).get(name))
 
 
-def check_image(ray_version: str, options_file: Path) -> None:
-    """Raise Failed unless this image has the right Ray, and a raftlog that accepts the options."""
+def check_image(ray_version: str, major_version: int, options_file: Path) -> None:
+    """Raise Failed unless this image has the right Ray and raftlog, and that accepts the options."""
     if (found := importlib.metadata.version("ray")) != ray_version:
         raise Failed(f"the image has Ray {found}, but rayVersion is {ray_version}")
-    try:
-        from raftlog.actors.node_settings import check_options_file
-        from raftlog.errors import ConfigError
-    except ImportError as error:
-        # An older raftlog would ignore the pods' settings, including the one that requires Kafka logins.
+    if not (found := importlib.metadata.version("raftlog")).startswith(f"{major_version}."):
         raise Failed(
-            f"the image's raftlog does not work with this chart ({error}): build the image from the same "
-            "release as the chart"
-        ) from None
+            f"the image has raftlog {found}, but this chart needs {major_version}.x: build the image from "
+            "the same release as the chart"
+        )
+
+    from raftlog.actors.node_settings import check_cluster_options
+    from raftlog.errors import ConfigError
+
     try:
-        check_options_file(options_file)
+        check_cluster_options(options_file)
     except ConfigError as error:
         raise Failed(f"the value `options` or `kafka` is invalid: {error}") from None

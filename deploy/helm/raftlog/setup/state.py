@@ -1,7 +1,7 @@
 """The Secrets and the ConfigMap RELEASE-state.
 
 The Job creates these objects itself, so Helm and GitOps tools neither regenerate nor delete them. The
-ConfigMap has the following keys. After a rollback, the chart of raftlog 1.2 reads the first three.
+ConfigMap has the following keys.
 
 - ``options.yaml`` has the options that the cluster last accepted. Automatic starts and commands use it.
 - ``created`` is "true" once a cluster has existed. From then on, the Job never creates one.
@@ -12,7 +12,6 @@ ConfigMap has the following keys. After a rollback, the chart of raftlog 1.2 rea
 
 from __future__ import annotations
 
-import json
 import secrets
 from typing import Any
 
@@ -27,16 +26,13 @@ class State:
         self._kubernetes, self._release = kubernetes, release
         self._path = f"configmaps/{release.name}-state"
 
-    def create(self, *, is_adopted: bool) -> None:
-        """Create or complete the ConfigMap. An adopted cluster comes from the manifest of raftlog 1.1."""
+    def create(self) -> None:
+        """Create the ConfigMap unless it exists."""
         options = {"options.yaml": self._release.options}
-        data = {"created": "true", "users": '[""]'} if is_adopted else {"created": "false", "users": "[]"}
-        self._create("ConfigMap", f"{self._release.name}-state", data={**options, **data, "draining": ""})
-        found = self.read()
-        if found["created"] != "true":  # The options of a failed first installation may be wrong.
+        data = {**options, "created": "false", "users": "[]", "draining": ""}
+        self._create("ConfigMap", f"{self._release.name}-state", data=data)
+        if self.read()["created"] != "true":  # The options of a failed first installation may be wrong.
             self.save(**options, users="[]")
-        elif "users" not in found:  # The chart of 1.2 has added the user, who may have been removed since.
-            self.save(users=json.dumps([self._release.user]))
 
     def read(self) -> dict[str, str]:
         """Return the ConfigMap's data."""

@@ -79,3 +79,8 @@ digest is part of its name. A parent chart's global values are left out, because
 {{- define "raftlog.autoscaling" -}}
 {{- range .Values.workerGroups }}{{ if ne (int .minReplicas) (int .maxReplicas) }}true{{ end }}{{ end }}
 {{- end }}
+
+{{/* The major version of the raftlog that this chart runs. */}}
+{{- define "raftlog.majorVersion" -}}
+{{- splitList "." .Chart.AppVersion | first -}}
+{{- end }}

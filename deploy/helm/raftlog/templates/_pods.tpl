@@ -18,7 +18,7 @@ throughout a rendered manifest.
   {{- $inputs = append $inputs (list "autoscaler" $values.autoscalerOptions) }}
 {{- end }}
 {{- $revision := printf "%s %s" (.group.image | default $values.image) (toJson $inputs | sha256sum | trunc 12) }}
-{{- $own := dict "raftlog/revision" $revision "raftlog/head-state" (include "raftlog.headState" .root) "ray.io/overwrite-container-cmd" "true" -}}
+{{- $own := dict "raftlog/revision" $revision "raftlog/head-state" (include "raftlog.headState" .root) "raftlog/major-version" (include "raftlog.majorVersion" .root) "ray.io/overwrite-container-cmd" "true" -}}
 metadata:
   {{- include "raftlog.podMetadata" (dict "root" .root "role" .role "group" .group "annotations" $own) | nindent 2 }}
 spec:

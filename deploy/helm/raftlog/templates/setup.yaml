@@ -3,8 +3,7 @@ The setup Jobs, with their program and permissions. setup/reconcile.py says what
 
 The Job of the phase "apply" and everything that it needs are ordinary objects, so GitOps tools notice every changed
 value, and Helm starts the Job without waiting for the pods. The hooks need their own account and ConfigMap, because they
-run before ordinary objects exist. No ordinary object may be named RELEASE-setup: the hooks of the chart of raftlog 1.2
-would delete it in a rollback.
+run before ordinary objects exist.
 */ -}}
 {{- $name := include "raftlog.name" . }}
 {{- $digest := include "raftlog.digest" . }}
@@ -69,6 +68,8 @@ data:
     brokers: {{ int $.Values.brokers.count }}
     ray_version: {{ $.Values.rayVersion | quote }}
     head_state: {{ include "raftlog.headState" $ | quote }}
+    major_version: {{ include "raftlog.majorVersion" $ }}
+    upgrade_to: {{ int $.Values.upgradeTo }}
     may_create: {{ $.Values.createCluster }}
     user: {{ $.Values.user.name | default "" | quote }}
     generates_password: {{ empty $.Values.user.existingSecret }}

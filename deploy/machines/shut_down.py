@@ -1,0 +1,19 @@
+"""Shuts the cluster down before a new major version is installed, or exits with the reason why it cannot.
+
+This script runs with the previous major version of raftlog, so it must not use anything newer.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+import raftlog
+
+if __name__ == "__main__":
+    try:
+        raftlog.shutdown(os.environ.get("RAFTLOG_CLUSTER", "default"))
+    except raftlog.errors.NotRunning:
+        pass  # An earlier `ray up` has already stopped the cluster, or Ray is down on the head.
+    except raftlog.errors.RaftlogError as error:
+        sys.exit(str(error))
