@@ -38,7 +38,6 @@ _FOREIGN: Final = {
     ("RAY_TMPDIR", "TMPDIR"): "The directory in which `raftlog` commands look for the address of this "
     "machine's Ray cluster.",
     (
-        "KUBERAY_CRD_VER",
         "KUBERAY_GEN_RAY_START_CMD",
         "RAY_CLUSTER_NAME",
         "RAY_CLUSTER_NAMESPACE",
