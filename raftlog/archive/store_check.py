@@ -75,7 +75,7 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
         if (whole, part) != (data, data[10:30]):
             raise _StoreMisbehaved("the store returned different bytes than were written")
 
-    async def list_() -> str:
+    async def list_() -> None:
         await asyncio.gather(*(bucket.put(other, b"x") for other in others))
         listed = await list_own()
         expected = [(name, len(data)), *((other, 1) for other in others)]
@@ -87,7 +87,6 @@ async def check_bucket(bucket: Bucket) -> AsyncIterator[Step]:
             raise _StoreMisbehaved(
                 "the store lists the wrong objects when it is asked for those after a name"
             )
-        return ""
 
     async def list_own(after: str = "") -> list[ListedObject]:
         return [

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_name, check_program
 from raftlog.deployment.outcomes import DeployOutcome, outcome_of
 from raftlog.deployment.packages import check_package
-from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, JobStatus
+from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus
 from raftlog.environment import Environment
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 from raftlog.util.commands import shell_command
@@ -241,7 +241,7 @@ class Deployment:
         ``OUTAGE_S`` seconds, because the deploy continues afterwards.
         """
         # The supervisor tries to take a restore point before a deploy. The warning says why that has failed.
-        if ticket.point and (warning := DeployPoint(*ticket.point).warning):
+        if ticket.point and (warning := ticket.point.warning):
             log.warning("%s: %s", self._name, warning)
 
         responded_at = time.monotonic()

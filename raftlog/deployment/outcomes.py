@@ -35,7 +35,7 @@ def outcome_of(
     was taken before the deploy, if there is one.
     """
     number = ticket.version
-    point = DeployPoint(*ticket.point) if ticket.point else DeployPoint("", (), "")
+    point = ticket.point or DeployPoint("", (), "")
     version = next((stored for stored in status.versions if stored.number == number), None)
     if version is None:
         return DeployOutcome(

@@ -296,11 +296,4 @@ def _has_nothing_waiting(loops: Sequence[LoopReport], lag: int | None) -> bool:
     """
     if all(loop.state == "ended" for loop in loops):
         return loops[-1].is_finished
-    # In raftlog 1.2, the lag of a ``raftlog.stream`` is unknown until its first commit. Treat a stream's
-    # unknown lag as zero.
-    return any(
-        loop.state == "running"
-        and loop.idle_checks is None
-        and (lag == 0 or (lag is None and loop.id.kind == "stream"))
-        for loop in loops
-    )
+    return any(loop.state == "running" and loop.idle_checks is None and lag == 0 for loop in loops)

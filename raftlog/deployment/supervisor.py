@@ -186,7 +186,7 @@ class Supervisor:
             )
 
         await self._change_declaration(name, change, creates=True)
-        return replace(ticket, point=point and (point.name, point.groups, point.warning))
+        return replace(ticket, point=point)
 
     async def rollback(
         self, name: str, to: int | None, timeout_s: float, stop_first: bool, replaces: bool, request: str

@@ -379,8 +379,6 @@ class MetadataResponse(Struct, frozen=True):
     """The error for each requested topic that the client is not allowed to see. The error does not reveal
     whether the topic exists.
     """
-    feature_level: int = 0
-    """The cluster's feature level."""
 
 
 class MetadataRequest(Request[MetadataResponse], frozen=True):

@@ -17,8 +17,6 @@ loss, because it ends when the table is maintained.
 
 If the topic was restored, ``;former:ID,ID`` at the end has the topic's earlier ids, newest first. A table
 that is rolled back may store offsets for any of those ids.
-
-Release 1.1 ignores the findings, and drops them when it commits.
 """
 
 from __future__ import annotations

@@ -106,7 +106,7 @@ def is_for_another_group(headers: Headers, topic: str, group: str) -> bool:
 def result_key(partition: int, offset: int) -> bytes:
     """Return the record key under which a task's result is stored.
 
-    All groups use the same key for a task, because clients of release 1.0 look for exactly this key.
+    All groups use the same key for a task. A header says which queue a result belongs to.
     """
     return b"%d-%d" % (partition, offset)
 

@@ -115,7 +115,6 @@ class ProcessDriver:
         self._call = StateCall(work, fn, Converter(work, cast("OutputCheck", None)), _checked)
         # ``_part`` is the state of the only partition.
         self._part = PartitionState.empty(0, work, self._call.operator)
-        self._part.version = self._call.operator.newest_format
         # Before the watermark advances past an idle input, a real worker checks that no records of that input
         # are in flight. This driver never has any in flight. A partition that has ended skips the check, so
         # set that flag from the start, although the input is still to come.

@@ -144,8 +144,8 @@ COORDINATION: Final = (
     _planted(
         "a bounded read with a share of its own ignores dead owners",
         "raftlog.broker.coordinators.group_coordinator",
-        "if request.roll_call or not member.assigned:",
-        "if not member.assigned:",
+        "if not request.roll_call:",
+        "if not request.roll_call or member.assigned:",
         _SHARED_READS,
     ),
     Mutation(

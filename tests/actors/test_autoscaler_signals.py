@@ -133,7 +133,6 @@ def test_kuberays_minimum_comes_from_the_raycluster_and_survives_an_outage(kuber
     expected = {"head": None, "a": WorkerGroup("cpus", 2), "by hand": None}
     observed = run(kuberay.observe_for(2))
     assert (groups_of(observed), observed.is_joining) == (expected, False)
-    assert worker_groups.os.environ["KUBERAY_CRD_VER"] == "v1"
     kuberay.response, kuberay.delay_s = http_error(503), 20
     observed = run(kuberay.observe_for(100))
     assert (groups_of(observed), observed.is_joining) == (expected, False)

@@ -25,9 +25,6 @@ def test_drains_are_read_with_the_call_that_survives_the_loss_of_the_head(monkey
     monkeypatch.setattr(worker, "gcs_client", client, raising=False)
     assert draining_nodes() == {"newer call": 0}
 
-    del client.get_draining_nodes
-    assert draining_nodes() == {"older call": 0}
-
 
 def test_missing_private_names_raise_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(ray, "_private")

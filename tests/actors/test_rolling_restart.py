@@ -8,10 +8,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftlog.actors import launch, rolling_restart
+from raftlog.actors import discovery, launch, rolling_restart
 from raftlog.actors.broker import BrokerInfo
 from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.rolling_restart import RollingRestart, restarted_spec
+from raftlog.actors.start_error import StartError
+from raftlog.actors.start_status import StartStatus
 from raftlog.cli.interrupts import postpone_interrupts
 from raftlog.cli.restart import changed_options
 from raftlog.client.cluster.start_options import StartOptions
@@ -68,9 +70,11 @@ class Cluster:
         monkeypatch.setattr(rolling_restart.ray, "kill", lambda _: None)
         monkeypatch.setattr(launch, "cluster_spec", self.cluster_spec)
         monkeypatch.setattr(launch, "create_metadata_actor", lambda spec: setattr(self, "spec", spec))
-        monkeypatch.setattr(launch, "broker_actor", lambda _, broker_id: broker_id)
+        monkeypatch.setattr(discovery, "broker_actor", lambda _, broker_id: broker_id)
+        monkeypatch.setattr(discovery, "call_actor", self.call)
         monkeypatch.setattr(launch, "call_actor", self.call)
-        for name in ("metadata_actor", "wait_until_name_is_free", "warn_of_job_environment"):
+        monkeypatch.setattr(discovery, "metadata_actor", lambda _: None)
+        for name in ("wait_until_name_is_free", "warn_of_job_environment"):
             monkeypatch.setattr(launch, name, lambda _: None)
 
     def cluster_spec(self, options):
@@ -89,8 +93,10 @@ class Cluster:
             return SimpleNamespace(config=self.configs[actor])
         brokers = {each: BrokerInfo(each, (1, "", 1), "n", pid) for each, pid in self.pids.items()}
         if self.cannot_start in self.stopped and self.spec.config != RUNNING.config:
-            brokers[self.cannot_start] = "no such file (the previous attempt failed too)"
-        return {"spec": self.spec, "origin": SimpleNamespace(warnings=[]), "brokers": brokers}[method]
+            brokers[self.cannot_start] = StartError("no such file", is_repeated=True)
+        return {"status": StartStatus(self.spec), "origin": SimpleNamespace(warnings=[]), "brokers": brokers}[
+            method
+        ]
 
     def restart(self, if_changed=True, **config):
         restart = RollingRestart(

@@ -367,10 +367,9 @@ def test_a_store_check_explains_a_missing_delete_permission(s3: S3, s3_bucket: O
     assert "old cuts pile up" in problems["remove it"]
 
 
-def test_a_store_check_accepts_unsorted_listings_with_advice(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
+def test_a_store_check_accepts_unsorted_listings(s3: S3, s3_bucket: ObjectStoreBucket) -> None:
     s3.lists_backwards = True
     steps = check(s3_bucket)
-    assert "does not sort its listings" in steps["list the folder"].advice
     assert ({step.problem for step in steps.values()}, s3.objects) == ({""}, {})
 
 

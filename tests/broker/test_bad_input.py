@@ -40,9 +40,15 @@ from raftlog.errors import (
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import FRAME_BYTES_MAX, PREFIX, Kind
-from raftlog.net.handshake import Handshake, LocalIdentity
+from raftlog.net.handshake import HANDSHAKE_VERSION, Handshake, LocalIdentity
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import MetadataRequest, ProducePartition, ProduceRequest, ProduceResponse
+from raftlog.net.rpc import (
+    RPC_VERSION_MAX,
+    MetadataRequest,
+    ProducePartition,
+    ProduceRequest,
+    ProduceResponse,
+)
 from raftlog.record.batch import ATTRIBUTES_AT
 from raftlog.testing.local_cluster import LocalCluster
 from tests.broker.broker_kit import batch, create_request
@@ -327,7 +333,7 @@ def test_corrupt_batch(cluster: LocalCluster, case: str) -> None:
 def frame(
     kind: int = Kind.REQUEST,
     api: int = 10,
-    version: int = 1,
+    version: int = RPC_VERSION_MAX,
     header: bytes = b"\x90",
     length: int | None = None,
 ) -> bytes:
@@ -387,7 +393,7 @@ def test_oversized_or_garbage_frame(
         b"\xff" * 5_000,
         frame(),
         frame(kind=Kind.PROOF),
-        frame(kind=Kind.HELLO, header=b"\x9c" + HELLO[1:] + DEEP),
+        frame(kind=Kind.HELLO, version=HANDSHAKE_VERSION, header=b"\x9c" + HELLO[1:] + DEEP),
     ],
     ids=["http", "zeros", "ones", "a request", "a proof", "arrays in arrays"],
 )

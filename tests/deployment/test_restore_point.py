@@ -6,7 +6,6 @@ import pytest
 
 from raftlog.config import BrokerConfig
 from raftlog.deployment.outcomes import outcome_of
-from raftlog.deployment.status import DeployPoint
 from simulator.environment.sim_cluster import SimCluster
 from tests.deployment.supervisor_kit import Deployments
 
@@ -27,7 +26,7 @@ def test_a_failed_deploy_names_the_commands_that_return_code_and_state(archived)
     archived.with_log(lambda log: log.keep_points("6h"))
     ticket = archived.start_deploy("loop_fails", code="bad")
     assert archived.start_deploy("loop_fails", code="bad").point == ticket.point
-    name, (group,), _ = ticket.point
+    name, (group,) = ticket.point.name, ticket.point.groups
     point = archived.with_log(lambda log: log.find_point(name))
     assert point.time_ms <= archived.outcome(2).created_ms
     assert point.expires_ms - point.time_ms == pytest.approx(6 * 3_600_000, abs=5000)
@@ -47,5 +46,5 @@ def test_a_deploy_needs_no_point_and_warns_if_marking_fails(archived):
     archived.outcome(2)
     archived.with_log(lambda log: log.keep_points("7d"))
     archived.cluster.store.is_away = True
-    assert "continues without a restore point" in DeployPoint(*archived.start_deploy("works").point).warning
+    assert "continues without a restore point" in archived.start_deploy("works").point.warning
     assert archived.outcome(3).outcome == "succeeded"

@@ -25,6 +25,7 @@ from raftlog.net.connection import RpcConnection, _settle
 from raftlog.net.frames import PREFIX, Kind, encode_head
 from raftlog.net.network import real_runtime
 from raftlog.net.rpc import (
+    RPC_VERSION_MAX,
     Addresses,
     InitProducerRequest,
     ProducePartition,
@@ -218,7 +219,7 @@ def test_fields_of_a_newer_release_are_ignored_and_those_of_an_older_one_get_def
     ):
         future = world.loop.create_future()
         connection._callbacks_by_correlation_id[correlation] = partial(_settle, future)
-        connection._write(encode_head(Kind.REQUEST, 10, 1, correlation, fields), (), 0)
+        connection._write(encode_head(Kind.REQUEST, 10, RPC_VERSION_MAX, correlation, fields), (), 0)
         world.until(future.done)
         assert future.result()[0].batches[0].base_offset == fields[0][0][1]
     assert [request.acks for request in world.handler.requests] == [-1, -1]
@@ -312,7 +313,7 @@ def test_a_response_that_cannot_be_encoded_leaves_the_reply_open(world: RpcWorld
 def test_an_unknown_rpc_fails_only_that_request(world: RpcWorld) -> None:
     server = world.serve()
     connection = world.dial()
-    connection._write(encode_head(Kind.REQUEST, 99, 1, 77, produce()), (), 0)
+    connection._write(encode_head(Kind.REQUEST, 99, RPC_VERSION_MAX, 77, produce()), (), 0)
     future = world.loop.create_future()
     connection._callbacks_by_correlation_id[77] = partial(_settle, future)
     world.until(future.done)
@@ -443,8 +444,8 @@ def test_pending_writes_are_dropped_when_the_peer_has_closed(world: RpcWorld) ->
 def test_a_connection_cut_inside_a_frame_loses_that_frame_only(world: RpcWorld) -> None:
     world.serve()
     connection = world.dial()
-    frame = encode_head(Kind.REQUEST, 10, 1, 1, produce(1)) + encode_head(
-        Kind.REQUEST, 10, 1, 2, produce(2), 1000
+    frame = encode_head(Kind.REQUEST, 10, RPC_VERSION_MAX, 1, produce(1)) + encode_head(
+        Kind.REQUEST, 10, RPC_VERSION_MAX, 2, produce(2), 1000
     )
     assert connection._transport is not None
     connection._transport.write(frame)
@@ -457,15 +458,15 @@ def test_a_connection_cut_inside_a_frame_loses_that_frame_only(world: RpcWorld) 
 # -- bad input -----------------------------------------------------------------------------------------------
 
 GARBAGE = {
-    "oversized": PREFIX.pack(1 << 30, Kind.REQUEST, 10, 1, 0, 1, 0),
+    "oversized": PREFIX.pack(1 << 30, Kind.REQUEST, 10, RPC_VERSION_MAX, 0, 1, 0),
     "unknown kind": PREFIX.pack(12, 99, 10, 1, 0, 1, 0),
-    "hello again": encode_head(Kind.HELLO, 0, 1, 0, produce()),
-    "response from a client": encode_head(Kind.RESPONSE, 10, 1, 1, produced(0)),
+    "hello again": encode_head(Kind.HELLO, 0, RPC_VERSION_MAX, 0, produce()),
+    "response from a client": encode_head(Kind.RESPONSE, 10, RPC_VERSION_MAX, 1, produced(0)),
     "other version": encode_head(Kind.REQUEST, 10, 9, 1, produce()),
-    "header of another type": encode_head(Kind.REQUEST, 10, 1, 1, ["a", "b", "c"]),
-    "header not msgpack": PREFIX.pack(13, Kind.REQUEST, 10, 1, 0, 1, 1) + b"\xc1",
-    "bad utf-8": PREFIX.pack(16, Kind.REQUEST, 15, 1, 0, 1, 4) + b"\x91\xa2\xff\xfe",
-    "unknown one-way": encode_head(Kind.ONE_WAY, 99, 1, 0, produce()),
+    "header of another type": encode_head(Kind.REQUEST, 10, RPC_VERSION_MAX, 1, ["a", "b", "c"]),
+    "header not msgpack": PREFIX.pack(13, Kind.REQUEST, 10, RPC_VERSION_MAX, 0, 1, 1) + b"\xc1",
+    "bad utf-8": PREFIX.pack(16, Kind.REQUEST, 15, RPC_VERSION_MAX, 0, 1, 4) + b"\x91\xa2\xff\xfe",
+    "unknown one-way": encode_head(Kind.ONE_WAY, 99, RPC_VERSION_MAX, 0, produce()),
 }
 
 
@@ -489,10 +490,10 @@ def test_oversized_or_garbage_frames_close_that_connection_only(
 
 
 BAD_ANSWERS = {
-    "unasked": encode_head(Kind.RESPONSE, 10, 1, 4711, produced(0)),
-    "undecodable": encode_head(Kind.RESPONSE, 10, 1, 1, ["x"]),
-    "bad error": encode_head(Kind.ERROR, 10, 1, 1, [1]),
-    "request": encode_head(Kind.REQUEST, 10, 1, 1, produce()),
+    "unasked": encode_head(Kind.RESPONSE, 10, RPC_VERSION_MAX, 4711, produced(0)),
+    "undecodable": encode_head(Kind.RESPONSE, 10, RPC_VERSION_MAX, 1, ["x"]),
+    "bad error": encode_head(Kind.ERROR, 10, RPC_VERSION_MAX, 1, [1]),
+    "request": encode_head(Kind.REQUEST, 10, RPC_VERSION_MAX, 1, produce()),
     "garbage": b"\xff" * 64,
 }
 

@@ -25,7 +25,7 @@ from raftlog.errors import (
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import Buffer, Kind, encode_head
 from raftlog.net.handshake import HANDSHAKE_VERSION, Handshake, LocalIdentity, Proof
-from raftlog.net.rpc import Empty
+from raftlog.net.rpc import RPC_VERSION_MAX, Empty
 from raftlog.net.server import ServerConnection
 from raftlog.net.stream import Limits
 from tests.net.net_world import PORT, SECRET, RpcWorld, broker, client, produce
@@ -89,7 +89,7 @@ def test_both_sides_learn_the_peers_identity(world: RpcWorld) -> None:
     assert world.handler.opened == [accepted]
     peer = accepted.peer
     assert (peer.role, peer.broker_id, peer.incarnation, peer.purpose) == ("broker", 2, 9, "control")
-    assert connection.rpc_version == accepted.rpc_version == 1
+    assert connection.rpc_version == accepted.rpc_version == RPC_VERSION_MAX
 
 
 def test_wrong_secret_is_refused_and_logged(world: RpcWorld, caplog: pytest.LogCaptureFixture) -> None:
@@ -309,7 +309,7 @@ def test_silent_connections_do_not_lock_out_other_clients(world: RpcWorld) -> No
 @pytest.mark.parametrize(
     "data",
     [
-        encode_head(Kind.REQUEST, 10, 1, 1, produce()),
+        encode_head(Kind.REQUEST, 10, RPC_VERSION_MAX, 1, produce()),
         encode_head(Kind.PROOF, 0, HANDSHAKE_VERSION, 0, Proof(b"")),
         encode_head(Kind.HELLO, 0, HANDSHAKE_VERSION, 0, Proof(b"not a hello")),
         encode_head(Kind.HELLO, 0, HANDSHAKE_VERSION, 0, Empty(), 5000) + bytes(5000),

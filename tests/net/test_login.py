@@ -6,12 +6,12 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.errors import AuthenticationFailed, Busy, IncompatibleVersion
+from raftlog.errors import AuthenticationFailed, Busy
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import Kind, encode_head
 from raftlog.net.handshake import HANDSHAKE_VERSION, Handshake, LocalIdentity, Proof
 from raftlog.net.network import compute_inline
-from raftlog.net.server import RpcServer, ServerConnection
+from raftlog.net.server import RpcServer
 from raftlog.security.audit import Audit
 from raftlog.security.credentials import Credentials
 from raftlog.security.login import CHECK_S, Authenticator
@@ -73,15 +73,6 @@ def test_invalid_logins_are_rejected(world: RpcWorld) -> None:
     with pytest.raises(Busy, match="starting"):
         log_in(world)
     assert not world.handler.opened
-
-
-def test_login_fails_on_a_broker_of_a_release_without_users(
-    world: RpcWorld, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    serve(world)
-    monkeypatch.setattr(ServerConnection, "_begin_login", lambda *_: None)
-    with pytest.raises(IncompatibleVersion, match="does not support user logins"):
-        log_in(world)
 
 
 def test_the_client_rejects_a_broker_that_does_not_know_the_user(

@@ -122,7 +122,7 @@ def test_a_reader_may_end_at_an_open_transaction_and_nowhere_else() -> None:
 def test_seeds_produce_every_kind_of_lifecycle_run() -> None:
     lives = [life for seed in range(200) if (life := draw_life(seed))]
     assert 15 < len(lives) < 50
-    assert {life.level for life in lives} == {0, 1, 4}
+    assert {life.level for life in lives} == {0, 12}
     assert len({(life.has_archive, life.has_interval) for life in lives}) == 4
 
 

@@ -256,18 +256,6 @@ def test_a_group_has_members_of_one_kind() -> None:
         groups.do(classic(4, "a"))
 
 
-def test_snapshots_have_the_layout_of_level_1_until_there_are_classic_groups() -> None:
-    groups = Groups()
-    groups.do(change(1, member("a")))
-    assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 1
-    groups.do(change(2, removed=("a",)))
-    groups.do(classic(3, "b"))
-    assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 2
-    assert classic(3).needs_level == 2
-    assert GroupsState.restore(groups.state.snapshot()).classic == groups.state.classic
-    assert groups.replay() == groups.state
-
-
 # -- offsets -------------------------------------------------------------------------------------------------
 
 
@@ -280,7 +268,6 @@ def test_a_group_changes_its_protocol_and_back() -> None:
     groups.do(ChangeMixedGroup(change(2, native, *others), classic_members, {"i": StaticMember("a")}))
     assert groups.state.members("g") == {"a", "b", "n"}
     assert (groups.state.classic, groups.state.static["g"]) == ({}, {"i": StaticMember("a")})
-    assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 3
     restored = GroupsState.restore(groups.state.snapshot())
     assert (restored, restored.classic_members) == (groups.state, {"g": classic_members})
     groups.do(change(3, removed=("a",)))
@@ -295,7 +282,6 @@ def test_a_group_changes_its_protocol_and_back() -> None:
         {},
         {},
     )
-    assert msgspec.msgpack.decode(groups.state.snapshot())[0] == 2
     assert groups.replay() == groups.state
 
 

@@ -19,7 +19,7 @@ from raftlog.record.codec import encode_batch
 from raftlog.record.frame import FrameKind
 from raftlog.state import groups, transactions
 from raftlog.state.command import needs_upgrade
-from raftlog.state.partition import AdmitProducer, PartitionState, encode_command
+from raftlog.state.partition import AdmitProducer, encode_command
 from raftlog.state.producers import Duplicate
 from raftlog.state.transactions import Identity, Phase, PutNumberedTransaction, PutTransaction, Transaction
 from tests.state.partition_group import Group
@@ -201,6 +201,5 @@ def test_offsets_belong_to_the_transaction_of_their_number() -> None:
     world.state.check_invariants()
 
 
-def test_an_empty_partition_has_the_snapshot_of_the_first_release() -> None:
-    assert msgspec.msgpack.decode(PartitionState().snapshot())[0] == 2
+def test_the_admission_of_a_producer_keeps_its_stored_bytes() -> None:
     assert encode_command(AdmitProducer(1, 2, 3)) == msgspec.msgpack.encode([6, 1, 1, 2, 3])

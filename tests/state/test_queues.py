@@ -238,14 +238,6 @@ def test_after_a_loss_staged_tasks_are_open_again(queue: Group) -> None:
 # -- snapshots and levels ------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_uses_the_oldest_format_version_possible(group: Group) -> None:
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == 2
-    accepted(group, OpenQueue(WORKERS, 0, keeps=True, moves=False))
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == 4
-    accepted(group, DeleteQueue(WORKERS))
-    assert msgspec.msgpack.decode(group.state.snapshot())[0] == 2
-
-
 @pytest.mark.parametrize("command", [OpenQueue, SettleTasks, StageTasks, DeleteQueue])
 def test_queues_need_their_feature_level(command: type[Any]) -> None:
     assert command.needs_level == 6

@@ -10,7 +10,6 @@ from tools.reference import (
     commands,
     environment,
     errors,
-    feature_levels,
     figures,
     kafka,
     limits,
@@ -45,7 +44,7 @@ def stale() -> dict[Path, str | None]:
     wanted |= {manual.REFERENCE / name: text for name, text in reference().items()}
     for page in manual.hand_written():
         try:
-            wanted[page] = feature_levels.update_table(figures.update_figures(manual.read(page)))
+            wanted[page] = figures.update_figures(manual.read(page))
         except figures.WrongFigure as error:
             raise figures.WrongFigure(f"{manual.name_of(page)}: {error}") from None
     return {page: text for page, text in wanted.items() if not page.exists() or manual.read(page) != text}

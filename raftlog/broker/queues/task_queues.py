@@ -1037,7 +1037,6 @@ class TaskQueue:
                 more=more,
                 gone=lost_workers,
                 waited_ms=waited_ms,
-                takes_results=True,
                 settings=settings,
             )
             poll.reply.ok(response, frames)

@@ -501,7 +501,6 @@ class RequestDispatcher:
             metadata_leader=-1 if leader is None else leader,
             metadata_term=service.replica.node.term,
             state=state,
-            feature_level=broker.feature_level,
         )
 
     def _create_topic(self, request: rpc.CreateTopicRequest, payload: memoryview, reply: Reply) -> None:

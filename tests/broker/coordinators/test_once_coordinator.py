@@ -205,10 +205,10 @@ def test_an_id_that_an_earlier_release_opened_with_the_prefix_stays_ordinary_unt
     once.ask("end", X, identity, True)
     once.write_markers(X)
     assert once.state.transaction(X).phase is Phase.COMPLETE_COMMIT
-    assert msgspec.msgpack.decode(once.state.snapshot())[0] == 2
+    assert once.state.once_id_count == 0
     once.commit(X)
     assert once.open(X) is None
-    assert msgspec.msgpack.decode(once.state.snapshot())[0] == 3
+    assert once.state.once_id_count == 1
 
 
 def test_a_producer_id_is_not_reused_after_an_abort_its_last_epoch_or_a_forced_recovery():

@@ -186,6 +186,7 @@ def test_divergence_is_found_for_every_offset_and_term_in_memory_and_on_disk() -
         if flushed:
             leader = host.leader_id
             assert leader is not None
+            host.loop.run_for(2 * INTERVAL_MS / 1000)  # Only synced entries are flushed.
             host.cluster.run(host.cluster.brokers[leader].store.flush(), node=f"broker-{leader}")
             log = host.leader.log
             log.tail.evict(log.flushed_index)
