@@ -15,44 +15,11 @@ from raftlog.storage import identity, manifest, scrubber, snapshot_file
 from raftlog.storage.repair import missing_records
 from raftlog.storage.segments import index
 
-MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any], tuple[str, ...]]]] = {
-    "Metadata": (
-        metadata_commands,
-        metadata_commands.CODEC,
-        (
-            "_Snapshot",
-            "_SecuredSnapshot",
-            "_ArchivedSnapshot",
-            "_GroupedSnapshot",
-            "_GapsSnapshot",
-            "_DeploymentsSnapshot",
-            "_LossesSnapshot",
-            "_KnownLossesSnapshot",
-        ),
-    ),
-    "Partitions": (
-        partition,
-        partition._codec,
-        (
-            "_Snapshot",
-            "_CompactedSnapshot",
-            "_QueuesSnapshot",
-            "_ResultsSnapshot",
-            "_SchedulesSnapshot",
-            "_QueueDetailsSnapshot",
-            "_RemovedTombstonesSnapshot",
-        ),
-    ),
-    "Consumer groups": (
-        groups,
-        groups.CODEC,
-        ("_Snapshot", "_ClassicSnapshot", "_MixedSnapshot", "_KeptSnapshot"),
-    ),
-    "Transactional ids": (
-        transactions,
-        transactions._codec,
-        ("_Snapshot", "_OnceSnapshot", "_PackedSnapshot"),
-    ),
+MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any]]]] = {
+    "Metadata": (metadata_commands, metadata_commands.CODEC),
+    "Partitions": (partition, partition._codec),
+    "Consumer groups": (groups, groups.CODEC),
+    "Transactional ids": (transactions, transactions._codec),
 }
 """Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
 version first).

@@ -94,14 +94,12 @@ def notation(kind: Any, parts: dict[type, None]) -> str:
     return str(kind.__name__)
 
 
-def layout(cls: type, parts: dict[type, None], below: type | None = None) -> str:
-    """Format the fields of a type, or the values of an enum. Fields that ``below`` also has are omitted."""
+def layout(cls: type, parts: dict[type, None]) -> str:
+    """Format the fields of a type, or the values of an enum."""
     if issubclass(cls, IntEnum):
         return ", ".join(f"{each.value} {each.name}" for each in cls)
     found = []
     for name, kind, default in fields(cls):
-        if below is not None and name in below.__struct_fields__:
-            continue
         text = notation(kind, parts)
         shown = name if text == "int" else f"{name}: {text}"
         found.append(shown if default is msgspec.NODEFAULT else f"{shown}={_value(default)}")
@@ -141,7 +139,7 @@ def source(*modules: Any) -> str:
 
 def machine_section(title: str) -> str:
     """Return the section on a state machine's commands and snapshots."""
-    module, codec, snapshots = MACHINES[title]
+    module, codec = MACHINES[title]
     parts: dict[type, None] = {}
     commands = list(codec._types.values())
     rows: list[tuple[object, ...]] = [("type", "command", "level", "fields")]
@@ -149,12 +147,7 @@ def machine_section(title: str) -> str:
         number = f"{each.type}" if each.version == 1 else f"{each.type}, version {each.version}"
         rows.append((number, each.__name__, each.needs_level, layout(each, parts)))
     states = import_module(module.__name__.removesuffix("_commands"))
-    below = None
-    for version, name in enumerate(snapshots, states._SNAPSHOT_VERSION):
-        cls = getattr(states, name)
-        more = layout(cls, parts, below)
-        rows.append(("", f"snapshot, version {version}", "", more if below is None else f"and {more}"))
-        below = cls
+    rows.append(("", f"snapshot, version {states._SNAPSHOT_VERSION}", "", layout(states._Snapshot, parts)))
     others = parts_of(parts, commands)
     where = source(*dict.fromkeys((states, module)))
     return f"## {title}\n\n{where}\n\n{table(*rows)}\n\n{table(('nested type', 'fields'), *others)}"
@@ -236,8 +229,7 @@ def test_nothing_that_is_stored_or_sent_is_missing() -> None:
         package = import_module(f"raftlog.{name}")
         for module in walk_packages(package.__path__, f"{package.__name__}."):
             import_module(module.name)
-    snapshots = sum(len(versions) for _, _, versions in MACHINES.values())
-    assert snapshots == len({*array_structs(SnapshotStruct)})
+    assert len(MACHINES) == len({*array_structs(SnapshotStruct)})
     text = page()
     for each in {*array_structs(msgspec.Struct)} - INSIDE - {*array_structs(SnapshotStruct)}:
         if each.__module__.startswith("raftlog.") and not each.__subclasses__():
