@@ -21,9 +21,7 @@ MACHINES: Final[dict[str, tuple[Any, CommandCodec[Any]]]] = {
     "Consumer groups": (groups, groups.CODEC),
     "Transactional ids": (transactions, transactions._codec),
 }
-"""Maps each section title to the state machine's command module, its codec, and its snapshot layouts (oldest
-version first).
-"""
+"""Maps each section title to the state machine's command module and its codec."""
 FILES: Final[dict[str, tuple[Any, type]]] = {
     "IDENTITY": (identity, identity.Identity),
     "MANIFEST": (manifest, manifest.Manifest),

@@ -178,7 +178,7 @@ def test_all_files_can_be_read_by_the_page(disk: SimDisk) -> None:
     decoded(disk.content("MANIFEST"), "MANIFEST", "RLOGMANI")
     commands = {
         f"command {each.type}, {each.version}"
-        for _, codec, _ in MACHINES.values()
+        for _, codec in MACHINES.values()
         for each in codec._types.values()
     }
     assert {each for each in seen if each.startswith("command")} <= commands
