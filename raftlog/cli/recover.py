@@ -14,7 +14,7 @@ import typer
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.session import console
-from raftlog.cli.tables import Table
+from raftlog.cli.tables import Cell, Styled, Table
 from raftlog.cli.verify import broker_folders
 from raftlog.errors import RecoveryRefused
 from raftlog.util.commands import shell_command
@@ -186,14 +186,14 @@ def _print_assessment(out: Console, loss: LossAssessment, stores: Mapping[int, O
     out.print(_CONSEQUENCES)
 
 
-def _row(group: GroupAssessment) -> tuple[str, ...]:
+def _row(group: GroupAssessment) -> tuple[Cell, ...]:
     """Return the table row for one Raft group: its surviving replicas, and the log from which it will
     continue.
     """
     from raftlog.broker.bootstrap.loss_assessment import DataLoss
 
     colour = {DataLoss.KEPT: "green", DataLoss.LOST: "red"}.get(group.data_loss, "yellow")
-    data_loss = f"[{colour}]{group.data_loss.value}[/{colour}]"
+    data_loss = Styled(group.data_loss.value, colour)
     if not group.copies:
         return (group.name, "none", "", "", "", "", "0", str(group.term), data_loss)
     # The copies are sorted with the most recent log first. A copy is "amnesiac" if it may have lost the end
