@@ -24,7 +24,7 @@ def main() -> None:
         case "prepare":
             cache.check_machine()
             cache.install_programs()
-            images.build(for_upgrades=True)
+            images.build()
         case "up":
             rig.up()
             print(f"Kubernetes is up. Its logs are in {machines.STATE / 'log'}.")

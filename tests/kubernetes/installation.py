@@ -131,6 +131,10 @@ def brokers() -> list[dict]:
     return json.loads(raftlog("status", "--json"))["cluster"]["brokers"]
 
 
+def cluster_id() -> str:
+    return json.loads(raftlog("status", "--json"))["cluster"]["cluster_id"]
+
+
 def why_not_healthy(count: int = 3) -> str:
     """Return what is wrong, or an empty string if the cluster is healthy, with a broker in each pod."""
     if waiting := [pod.name for pod in pods(RAY_PODS) if not pod.is_ready]:

@@ -64,8 +64,13 @@ def check_results(count: int) -> None:
     ):
         until(f"the {name} has written all results", lambda r=read, e=expected: e[-1] in r(), every_s=5)
         assert read() == expected
+    check_state("running")
+
+
+def check_state(state: str) -> None:
+    """Check that all deployments have this state."""
     statuses = json.loads(raftlog("deployments", "list", "--json"))
-    assert {each["name"]: each["state"] for each in statuses} == dict.fromkeys(_PROGRAMS, "running")
+    assert {each["name"]: each["state"] for each in statuses} == dict.fromkeys(_PROGRAMS, state)
 
 
 def _values(topic: str) -> list[dict]:

@@ -36,7 +36,7 @@ class Record(NamedTuple):
     offset: int
 
 
-def start(password: str, servers: Sequence[str] = ("raftlog:9090",), authorities: str = "") -> None:
+def start(password: str, *, authorities: str = "", image: str = images.CURRENT) -> None:
     """Start the producers' pods. They never restart, so each client has to reconnect by itself.
 
     With ``authorities``, which are certificates in PEM, the producers use TLS.
@@ -45,11 +45,21 @@ def start(password: str, servers: Sequence[str] = ("raftlog:9090",), authorities
     _FOLDER.mkdir()
     _FOLDER.chmod(0o777)
     shutil.copy(cache.ROOT / "tests/kubernetes/programs/client.py", _FOLDER)
-    environment = {"LOGIN": USER, "PASSWORD": password, "SERVERS": ",".join(servers), "PYTHONPATH": "/kafka"}
     if authorities:
         (_FOLDER / "ca.pem").write_text(authorities)
+    resume(password, image=image)
+
+
+def stop() -> None:
+    kubectl("delete", "pods", "--selector=app=producer")
+
+
+def resume(password: str, *, image: str = images.CURRENT) -> None:
+    """Start new pods for the producers. The outcomes of the previous pods are kept, and are checked too."""
+    environment = {"LOGIN": USER, "PASSWORD": password, "PYTHONPATH": "/kafka"}
+    if (_FOLDER / "ca.pem").exists():
         environment["RAFTLOG_CA_FILE"] = "/producers/ca.pem"
-    apply(*(_pod(kind, environment) for kind in KINDS))
+    apply(*(_pod(kind, image, environment) for kind in KINDS))
     wait_for_progress()
 
 
@@ -108,12 +118,12 @@ def check_records() -> int:
     return len(acknowledged)
 
 
-def _pod(kind: str, environment: dict[str, str]) -> dict:
-    script = f"python /producers/client.py {kind} > /producers/{kind}.jsonl; touch /producers/{kind}.ended"
+def _pod(kind: str, image: str, environment: dict[str, str]) -> dict:
+    script = f"python /producers/client.py {kind} >> /producers/{kind}.jsonl; touch /producers/{kind}.ended"
     folders = {"producers": _FOLDER, "kafka": cache.KAFKA_CLIENT}
     container = {
         "name": "producer",
-        "image": images.CURRENT,
+        "image": image,
         "command": ["sh", "-c", script],
         "env": [{"name": name, "value": value} for name, value in environment.items()],
         "volumeMounts": [{"name": name, "mountPath": f"/{name}"} for name in folders],

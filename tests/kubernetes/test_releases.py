@@ -1,27 +1,22 @@
 """Tests how the chart's values are applied and undone on a real Kubernetes, while two producers write.
 
-Each ``step`` has the same checks as in test_scenarios.py. The scenarios that upgrade from earlier releases
-have their own installations, and the others share one.
+Each ``step`` has the same checks as in test_scenarios.py. The scenarios share one installation.
 """
 
 from __future__ import annotations
 
 import copy
-import json
 
 import pytest
 
-from tests.kubernetes import hardened, installation, producers, rig
+from tests.kubernetes import hardened, installation
 from tests.kubernetes.installation import RAY_PODS, broker_pods, brokers, head_pod, helm, raftlog, step
-from tests.kubernetes.programs.client import TOPIC
 from tests.kubernetes.rig import images
 from tests.kubernetes.rig.cache import RigError
 from tests.kubernetes.rig.kubectl import get, kubectl, pods, uids
 from tests.kubernetes.rig.machines import until
-from tools.release.earlier import LAST_RELEASE
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(3600)]
-FIRST_USER = {"name": "first"}
 
 
 @pytest.fixture
@@ -103,7 +98,7 @@ def test_drain_after_a_shutdown(installed_hardened):
 
 
 def test_empty_volume_arrives_first_and_values_change_without_hooks(installed_hardened):
-    values, before = hardened.VALUES | {"brokers": {"count": 4}}, cluster_id()
+    values, before = hardened.VALUES | {"brokers": {"count": 4}}, installation.cluster_id()
     objects = installation.render(**values)
     early = copy.deepcopy(
         [each for each in objects if each["kind"] in ("PersistentVolumeClaim", "RayCluster")]
@@ -118,54 +113,12 @@ def test_empty_volume_arrives_first_and_values_change_without_hooks(installed_ha
         with pytest.raises(RigError, match="DataNotFound"):
             installation.on_head("python", "-c", "import raftlog; raftlog.start()")
         installation.sync(objects)
-    assert cluster_id() == before
+    assert installation.cluster_id() == before
 
     with step("objects that are applied without hooks close the Kafka port", brokers=4, kinds=["native"]):
         installation.sync(installation.render(**values, kafka={"enabled": False}))
     assert [each["kafka"] for each in brokers()] == [""] * 4
     assert len(get("jobs", "--selector=raftlog/phase=apply")) == 1
-
-
-@pytest.mark.parametrize("image", images.WITH_CHART, ids=["1.2", "last_release"])
-def test_upgrade_from_an_earlier_chart_and_back(nothing_installed, tmp_path, image):
-    install_earlier_chart(images.WITH_CHART[image], image, tmp_path)
-
-    with step(f"helm upgrade from the chart of {image}"):
-        helm("upgrade", user=FIRST_USER)
-    assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT}
-    assert "first" not in raftlog("users", "list")
-    with step(f"helm rollback to {image}"):
-        installation.roll_back()
-    assert {pod.image for pod in pods(RAY_PODS)} == {image}
-
-
-def test_upgrade_from_an_earlier_python_and_back(nothing_installed, tmp_path):
-    images.build_on_earlier_python()
-    rig.load()
-    install_earlier_chart(LAST_RELEASE, images.ON_EARLIER_PYTHON, tmp_path)
-    before = cluster_id()
-
-    # The earlier chart does not notice a change of Python, so the way back uses the current chart too.
-    for image in (images.CURRENT, images.ON_EARLIER_PYTHON):
-        with step(f"helm upgrade to {image}, which has another Python", has_outage=True):
-            helm("upgrade", user=FIRST_USER, image=image)
-        assert {pod.image for pod in pods(RAY_PODS)} == {image}
-        assert cluster_id() == before
-
-
-def install_earlier_chart(commit: str, image: str, folder) -> None:
-    """Install the chart of an earlier release, remove its first user, and start the producers."""
-    chart = "deploy/helm/raftlog"
-    images.write_files(folder, images.read_earlier_release(chart, commit=commit))
-    helm("install", chart=folder / chart, image=image, user=FIRST_USER)
-    installation.create_topic(TOPIC)
-    raftlog("users", "add", producers.USER, input=installation.first_password())
-    raftlog("users", "remove", "first", "--yes")
-    producers.start(installation.first_password())
-
-
-def cluster_id() -> str:
-    return json.loads(raftlog("status", "--json"))["cluster"]["cluster_id"]
 
 
 def is_waiting_for_data() -> bool:

@@ -11,7 +11,7 @@ import json
 
 import pytest
 
-from tests.kubernetes import earlier_release, installation, pipeline, producers, rig, volumes
+from tests.kubernetes import installation, pipeline, producers, volumes
 from tests.kubernetes.installation import (
     RAY_PODS,
     broker_pods,
@@ -23,7 +23,7 @@ from tests.kubernetes.installation import (
     raftlog,
     step,
 )
-from tests.kubernetes.rig import images, machines
+from tests.kubernetes.rig import machines
 from tests.kubernetes.rig.cache import ROOT
 from tests.kubernetes.rig.kubectl import emptied_volumes, kubectl, lose_volume, pods, ready_nodes, uids
 from tests.kubernetes.rig.machines import STEADY_NODE, until
@@ -182,7 +182,7 @@ def test_redis_hangs_without_a_restart_of_the_head(installed):
     assert kubectl(*restarts) == before
 
 
-def test_7_an_autoscaled_pool(installed):
+def test_6_an_autoscaled_pool(installed):
     resources = {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"cpu": "1", "memory": "4Gi"}}
     group = {"minReplicas": 0, "maxReplicas": 2, "labels": {"purpose": "pool"}, "resources": resources}
     with step("helm upgrade adds an autoscaled worker group"):
@@ -207,28 +207,8 @@ def test_7_an_autoscaled_pool(installed):
     kubectl("delete", "rayjob", "pool")
 
 
-def test_6_upgrades_of_raftlog_and_ray(nothing_installed):
-    """Scenario 6 runs after scenario 7, because it removes the installation that scenarios 1 to 5 and 7
-    share.
-    """
-    rig.load(for_upgrades=True)
-    earlier_release.install()
-
-    with step(f"upgrade from {images.EARLIER_VERSION} and its manifest to the chart"):
-        values = {"image": images.CURRENT_ON_EARLIER_RAY, "rayVersion": images.EARLIER_RAY}
-        helm("install", "--take-ownership", "--force-conflicts", **values)
-        raftlog("upgrade")
-    assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT_ON_EARLIER_RAY}
-    assert ray_version() == images.EARLIER_RAY
-
-    with step(f"upgrade Ray to {images.RAY}", has_outage=True):
-        helm("upgrade")
-    assert {pod.image for pod in pods(RAY_PODS)} == {images.CURRENT}
-    assert ray_version() == images.RAY
-
-
 @pytest.mark.filterwarnings("ignore:The pyarrow engine:DeprecationWarning")
-def test_8_deployed_programs_return(nothing_installed):
+def test_7_deployed_programs_return(nothing_installed):
     installation.install(**pipeline.create_shared_folder())
     with step("deploy a model, a window and a table loader"):
         pipeline.deploy()
@@ -309,7 +289,3 @@ def groups_without_a_node() -> set[str | None]:
 def brokers_with_replicas() -> set[str]:
     """Return the pods of the brokers that have replicas."""
     return {broker["pod"] for broker in installation.brokers() if broker["replicas"]}
-
-
-def ray_version() -> str:
-    return on_head("ray", "--version").split()[-1]

@@ -22,10 +22,8 @@ PYTHON_PREFIX = "/opt/python"
 """Where the hosts have their Python. It comes from conda-forge, because Debian's own is too old."""
 NEWER_PYTHON = CACHE / f"python-after-{_PYTHON_PATCH}"
 """A later patch release of the hosts' Python, for the test that updates Python."""
-OTHER_RAY = "2.60.0"
-"""A second version of Ray, for the test that changes the version."""
-_EARLIER_KIO = "kio<0.7"
-"""What the releases up to 1.8.0 require, for the tests that install them."""
+_FOR_LAST_RELEASE = "crc32c"
+"""The package that the last release requires and the working tree does not."""
 
 _PACKAGES = "systemd,systemd-sysv,dbus,libpam-systemd,openssh-server,rsync,sudo,procps,git,netbase,zsh,cron"
 DEBIAN = CACHE / f"debian-{hashlib.sha256((_PACKAGES + _PYTHON_PATCH).encode()).hexdigest()[:8]}"
@@ -53,15 +51,14 @@ def prepare() -> None:
         with creating(NEWER_PYTHON, "a newer Python, for the test hosts") as draft:
             _install_python(draft, f"python>{_PYTHON_PATCH},{_PYTHON_MINOR}.*")
     constraints = ROOT / "constraints.txt"
-    stamp = WHEELS / hashlib.sha256(constraints.read_bytes() + OTHER_RAY.encode()).hexdigest()
+    stamp = WHEELS / hashlib.sha256(constraints.read_bytes() + _FOR_LAST_RELEASE.encode()).hexdigest()
     if not stamp.exists():
         shutil.rmtree(WHEELS, ignore_errors=True)
         with creating(WHEELS, "the wheels, for the test hosts") as draft:
             download = [sys.executable, "-m", "pip", "download", "--dest", draft]
             download += [f"--python-version={_PYTHON_MINOR}", "--only-binary=:all:"]
             project = f"{ROOT}[data,kafka,archive,deployments]"
-            run(*download, "-c", constraints, project, "boto3", "hatchling", "setuptools")
-            run(*download, "--no-deps", f"ray=={OTHER_RAY}", _EARLIER_KIO)
+            run(*download, "-c", constraints, project, _FOR_LAST_RELEASE, "boto3", "hatchling", "setuptools")
             (draft / stamp.name).touch()
 
 

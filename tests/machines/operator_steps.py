@@ -10,14 +10,12 @@ import subprocess
 from tests.kubernetes.rig.machines import until
 from tests.machines.downloads import ROOT
 from tests.machines.hosts import LAPTOP, attempt, boot, on, start
-from tools.release.earlier import LAST_RELEASE, RELEASES
+from tools.release.earlier import LAST_RELEASE
 
 HEAD = 10
 MACHINES = (HEAD, 11, 12)
 RAY_UP = "cd raftlog && ray up --yes --log-style=pretty cluster.yaml"
 CHECK = "python ~/raftlog-checkout/deploy/machines/listed.py check"
-_TAGS = {"1.3": RELEASES["1.3.0"], "1.4": RELEASES["1.4.0"], "last-release": LAST_RELEASE}
-"""The releases from which tests upgrade: the last one, and those whose cluster.yaml differs from today's."""
 
 
 def set_up_hosts() -> None:
@@ -28,12 +26,11 @@ def set_up_hosts() -> None:
 
 
 def _set_up_laptop() -> None:
-    """Create a clone with the earlier releases and the working tree, and install Ray and raftlog."""
+    """Create a clone with the last release and the working tree, and install Ray and raftlog."""
     on(LAPTOP, "git config --global user.name test; git config --global user.email test@example.com")
     on(LAPTOP, "git init -q raftlog")
-    for tag, commit in _TAGS.items():
-        _commit(subprocess.check_output(["git", "archive", commit], cwd=ROOT))
-        in_clone(f"git tag {tag}")
+    _commit(subprocess.check_output(["git", "archive", LAST_RELEASE], cwd=ROOT))
+    in_clone("git tag last-release")
     commit_working_tree()
     (install,) = re.findall(r"`(pip install .*)`", (ROOT / "cluster.yaml").read_text())
     on(LAPTOP, "python3 -m venv venv && echo 'PATH=~/venv/bin:$PATH' >> .bashrc")
@@ -78,8 +75,7 @@ def follow(heading: str, **placeholders: object) -> str:
 
     The comment after each command says where it runs. Each question is answered with yes.
     """
-    # The steps for the cluster.yaml of 1.3 are in the notes of the release that replaced it.
-    runbook = (ROOT / "docs/operate/ray-up.md").read_text() + (ROOT / "changelog/1.4.0.md").read_text()
+    runbook = (ROOT / "docs/operate/ray-up.md").read_text()
     block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```console\n(.*?)^```", runbook)[1]
     for name, value in placeholders.items():
         block = block.replace(name, str(value))

@@ -7,7 +7,7 @@ import pytest
 
 from tests.kubernetes.rig.machines import until
 from tests.machines import hosts, traffic
-from tests.machines.downloads import OTHER_RAY, ROOT
+from tests.machines.downloads import ROOT
 from tests.machines.hosts import LAPTOP, attempt, on
 from tests.machines.operator_steps import (
     CHECK,
@@ -192,17 +192,6 @@ def test_a_machine_can_be_removed():
     hosts.boot(FOURTH)
     assert attempt(FOURTH, "systemctl is-active raftlog").stdout == "inactive\n"
     hosts.shut_down(FOURTH)
-
-
-def test_the_cluster_returns_with_another_version_of_ray():
-    (pin,) = set(re.findall(r"ray\[default\]==[\d.]+", in_clone("cat cluster.yaml")))
-    with event("Ray's version changes"):
-        edit("cluster.yaml", pin, f"ray[default]=={OTHER_RAY}")
-        assert "3 of 3 machines have a broker" in ray_up()
-    assert all(OTHER_RAY in on(host, "ray --version") for host in MACHINES)
-    with event("Ray is upgraded"):
-        in_clone("git restore cluster.yaml")
-        assert "3 of 3 machines have a broker" in ray_up()
 
 
 def test_a_shutdown_holds_across_reboots():

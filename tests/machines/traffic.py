@@ -22,11 +22,16 @@ def start() -> None:
     on(HEAD, "mkdir -p live && cat > live/live.py", given=(_PROGRAMS / "copy_numbers.py").read_bytes())
     assert "version 1 is running" in on(HEAD, "cd live && raftlog deploy live -- python live.py")
     on(LAPTOP, "cat > writer.py", given=(_PROGRAMS / "writer.py").read_bytes())
-    write = "venv/bin/python writer.py write > acknowledged 2> writer.log"
-    on(
-        LAPTOP,
-        f"touch acknowledged; sudo systemd-run --unit=writer --uid=ray --same-dir sh -c 'exec {write}'",
-    )
+    on(LAPTOP, "touch acknowledged")
+    start_writer()
+
+
+def start_writer() -> None:
+    """Start the writer with the laptop's raftlog. It continues after the numbers of any previous writer."""
+    # A writer that was stopped may have stored one number whose acknowledgement it did not print.
+    first = max((int(row[-1]) + 2 for row in _acknowledged()), default=0)
+    write = f"venv/bin/python writer.py write {first} >> acknowledged 2> writer.log"
+    on(LAPTOP, f"sudo systemd-run --unit=writer --uid=ray --same-dir sh -c 'exec {write}'")
     wait_for_writes()
 
 
@@ -56,6 +61,10 @@ def check_records() -> int:
         every_s=5,
     )
     return len(numbers)
+
+
+def count_copies() -> int:
+    return len(_read("copies"))
 
 
 @contextlib.contextmanager

@@ -26,8 +26,9 @@ RECORDS = 4 * 3600 * RECORDS_PER_S
 
 def numbered(name: str) -> Iterator[tuple[str, int]]:
     """Yield unique values, each with its partition, at a steady rate."""
+    started = int(time.time())  # A later pod must not repeat the values of this one.
     for number in range(RECORDS):
-        yield f"{name}-{number}", number % PARTITIONS
+        yield f"{name}-{started}-{number}", number % PARTITIONS
         threading.Event().wait(1 / RECORDS_PER_S)
 
 
@@ -38,8 +39,7 @@ def report(value: str, partition: int, sent: float, offset: int | None, error: o
 
 
 def connect() -> raftlog.Log:
-    servers = os.environ["SERVERS"].split(",")
-    return raftlog.connect(servers=servers, user=os.environ["LOGIN"], password=os.environ["PASSWORD"])
+    return raftlog.connect(servers="raftlog:9090", user=os.environ["LOGIN"], password=os.environ["PASSWORD"])
 
 
 def produce_natively() -> None:

@@ -34,7 +34,7 @@ def up() -> None:
     machines.load_images()
 
 
-def load(*, for_upgrades: bool = False) -> None:
+def load() -> None:
     """Rebuild the images from the working tree, and import them into the nodes."""
-    images.build(for_upgrades=for_upgrades)
+    images.build()
     machines.load_images()

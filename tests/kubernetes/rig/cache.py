@@ -26,9 +26,7 @@ OPERATOR = CACHE / "bin" / "ray-operator"
 CRDS = CACHE / "crds"
 DEBIAN = CACHE / "rootfs"
 PYTHON_VERSION = (ROOT / ".python-version").read_text().strip()
-EARLIER_PYTHON_VERSION = "3.11"
-"""The version of Python in the Dockerfile of the releases up to 1.8.0."""
-PYTHONS = {version: CACHE / f"python-{version}" for version in (PYTHON_VERSION, EARLIER_PYTHON_VERSION)}
+PYTHON = CACHE / f"python-{PYTHON_VERSION}"
 KAFKA_CLIENT = CACHE / f"kafka-client-{PYTHON_VERSION}"
 ARGO_CD = CACHE / "argo-cd"
 ARGO_CD_CRDS = ARGO_CD / "crds"
@@ -122,10 +120,10 @@ def install_programs() -> None:
             packages = "wget,ca-certificates,procps,sudo,tzdata,netbase,redis-server"
             with creating(DEBIAN, "Debian's base system, for the images") as draft:
                 run("debootstrap", "--variant=minbase", f"--include={packages}", "bookworm", draft)
-        for version, folder in PYTHONS.items():
-            if not folder.exists():
-                with creating(folder, f"Python {version}, for the images") as draft:
-                    _micromamba(draft, "--relocate-prefix", "/home/ray/anaconda3", f"python={version}", "pip")
+        if not PYTHON.exists():
+            with creating(PYTHON, f"Python {PYTHON_VERSION}, for the images") as draft:
+                prefix = ["--relocate-prefix", "/home/ray/anaconda3"]
+                _micromamba(draft, *prefix, f"python={PYTHON_VERSION}", "pip")
         if not KAFKA_CLIENT.exists():
             with creating(KAFKA_CLIENT, "the Kafka client") as draft:
                 uv = Path(sys.executable).with_name("uv")

@@ -24,32 +24,21 @@ from pathlib import Path
 from tests.kubernetes.rig.cache import (
     CACHE,
     DEBIAN,
-    EARLIER_PYTHON_VERSION,
     FILES,
+    PYTHON,
     PYTHON_VERSION,
-    PYTHONS,
     ROOT,
     RigError,
     locked,
     run,
     say,
 )
-from tools.release.earlier import LAST_RELEASE, RELEASES
+from tools.release.earlier import LAST_RELEASE
 
 RAY = importlib.metadata.version("ray")
 VERSION = importlib.metadata.version("raftlog")
-EARLIER_VERSION = "1.1.0"
-EARLIER_RAY = "2.60.0"
-"""The version of Ray in the Dockerfile of the earlier release."""
-
 CURRENT = f"raftlog:{VERSION}"
-CURRENT_ON_EARLIER_RAY = f"raftlog:{VERSION}-ray{EARLIER_RAY}"
-EARLIER = f"raftlog:{EARLIER_VERSION}"
-ON_EARLIER_PYTHON = f"raftlog:last-release-py{EARLIER_PYTHON_VERSION}"
-WITH_CHART = {"raftlog:1.2.0": RELEASES["1.2.0"], "raftlog:last-release": LAST_RELEASE}
-"""The images and commits of the releases whose own charts are upgraded. The chart of 1.2.0 did all of its
-work in Helm's hooks.
-"""
+OF_LAST_RELEASE = "raftlog:last-release"
 
 _DOCKERFILE = "deploy/kuberay/Dockerfile"
 _SOURCES = ("pyproject.toml", "README.md", "LICENSE", "raftlog", "deploy/pipeline.py", _DOCKERFILE)
@@ -61,18 +50,14 @@ _CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 _REF_NAME = "org.opencontainers.image.ref.name"
 
 
-def build(*, for_upgrades: bool = False) -> None:
-    """Bring the images up to date with the working tree.
-
-    Args:
-        for_upgrades: Also build the earlier release, and the working tree on the earlier release's Ray.
-    """
+def build() -> None:
+    """Bring the images up to date with the working tree."""
     with locked("images"):
         debian = _build("debian", _RECIPES / "debian.Dockerfile", DEBIAN)
         base = _build(
             "ray",
             _RECIPES / "ray.Dockerfile",
-            PYTHONS[PYTHON_VERSION],
+            PYTHON,
             inputs=PYTHON_VERSION,
             base=debian,
             ray=RAY,
@@ -82,29 +67,9 @@ def build(*, for_upgrades: bool = False) -> None:
         # Add the package extra "tables" to the Dockerfile's defaults, because one scenario writes a Delta
         # table.
         extras = re.search(r"ARG EXTRAS=(.+)", (ROOT / _DOCKERFILE).read_text())[1] + ",tables"
-        _export(_build_raftlog("current", base, RAY, _read_working_tree(), extras), CURRENT)
-        for image, commit in WITH_CHART.items():
-            _export(_build_with_chart(commit), image)
-        if for_upgrades:
-            base = _build(
-                "other-ray", _RECIPES / "other-ray.Dockerfile", _RECIPES, base=base, ray=EARLIER_RAY
-            )
-            _export(
-                _build_raftlog("on-other-ray", base, EARLIER_RAY, _read_working_tree()),
-                CURRENT_ON_EARLIER_RAY,
-            )
-            _export(_build_raftlog("earlier", base, EARLIER_RAY, read_earlier_release(*_SOURCES)), EARLIER)
+        _export(_build_working_tree(base, extras), CURRENT)
+        _export(_build_last_release(), OF_LAST_RELEASE)
         _delete_unused_blobs()
-
-
-def build_on_earlier_python() -> None:
-    """Build the last release on the Python that its own Dockerfile names."""
-    with locked("images"):
-        debian = _build("debian", _RECIPES / "debian.Dockerfile", DEBIAN)
-        python = PYTHONS[EARLIER_PYTHON_VERSION]
-        base = _build("earlier-python", _RECIPES / "ray.Dockerfile", python, base=debian, ray=RAY)
-        files = read_earlier_release(*_SOURCES, commit=LAST_RELEASE)
-        _export(_build_raftlog("on-earlier-python", base, RAY, files), ON_EARLIER_PYTHON)
 
 
 def import_into(ctr: Sequence[object]) -> None:
@@ -137,11 +102,12 @@ def import_into(ctr: Sequence[object]) -> None:
         run(*ctr, "images", "import", "-", stdin=file)
 
 
-def read_earlier_release(*paths: str, commit: str = RELEASES[EARLIER_VERSION]) -> dict[str, bytes]:
-    """Return the contents of an earlier release's files in ``paths``, by name."""
-    done = subprocess.run(["git", "-C", ROOT, "archive", commit, *paths], capture_output=True, check=False)
+def read_last_release(*paths: str) -> dict[str, bytes]:
+    """Return the contents of the last release's files in ``paths``, by name."""
+    command = ["git", "-C", ROOT, "archive", LAST_RELEASE, *paths]
+    done = subprocess.run(command, capture_output=True, check=False)
     if done.returncode:
-        raise RigError(f"The upgrade needs commit {commit} in Git's history: {done.stderr.decode()}")
+        raise RigError(f"The upgrade needs commit {LAST_RELEASE} in Git's history: {done.stderr.decode()}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
         return {entry.name: archive.extractfile(entry).read() for entry in archive if entry.isfile()}
 
@@ -168,29 +134,32 @@ def _build_pause() -> str:
         return _build("pause", _RECIPES / "pause.Dockerfile", Path(context), inputs=source)
 
 
-def _build_with_chart(commit: str) -> str:
-    """Build an earlier release on the dependencies of the working tree's image, and return the image."""
-    files = read_earlier_release(*_SOURCES, commit=commit)
+def _build_last_release() -> str:
+    """Build the last release on the dependencies of the working tree's image, and return the image."""
+    files = read_last_release(*_SOURCES)
     (base,) = [image for image in _cached() if image.startswith("localhost/current-dependencies:")]
     with tempfile.TemporaryDirectory() as folder:
         write_files(Path(folder), files)
-        return _build(f"release-{commit}", Path(folder, _DOCKERFILE), Path(folder), base=base, ray=RAY)
+        return _build(f"release-{LAST_RELEASE}", Path(folder, _DOCKERFILE), Path(folder), base=base, ray=RAY)
 
 
-def _build_raftlog(name: str, base: str, ray: str, files: dict[str, bytes], extras: str = "") -> str:
-    """Run the project's Dockerfile on ``files``, and return the image."""
+def _build_working_tree(base: str, extras: str) -> str:
+    """Run the project's Dockerfile on the working tree, and return the image."""
+    files = _read_working_tree()
     project = tomllib.loads(files["pyproject.toml"].decode())["project"]
     requirements = project["dependencies"], project["optional-dependencies"]
     with tempfile.TemporaryDirectory() as folder:
         context = Path(folder)
         write_files(context, files)
         dockerfile = context / _DOCKERFILE
-        options = {"ray": ray, "extras": extras}
-        first = _build(f"{name}-first-build", dockerfile, context, base=base, inputs=requirements, **options)
+        options = {"ray": RAY, "extras": extras}
+        first = _build("current-first-build", dockerfile, context, base=base, inputs=requirements, **options)
         dependencies = _build(
-            f"{name}-dependencies", _RECIPES / "dependencies.Dockerfile", context, base=first
+            "current-dependencies", _RECIPES / "dependencies.Dockerfile", context, base=first
         )
-        return _build(name, dockerfile, context, base=dependencies, inputs=sorted(files.items()), **options)
+        return _build(
+            "current", dockerfile, context, base=dependencies, inputs=sorted(files.items()), **options
+        )
 
 
 def _build(

@@ -1,5 +1,7 @@
-"""Runs on the laptop. Writes five numbers a second and prints each acknowledgement, or prints a topic's
-records.
+"""Runs on the laptop.
+
+``writer.py write FIRST`` writes five numbers a second, and prints each acknowledgement.
+``writer.py read TOPIC`` prints a topic's records.
 """
 
 import sys
@@ -15,7 +17,7 @@ with raftlog.connect(servers=SERVERS, user="ann", password="only-for-test-hosts"
     if sys.argv[1] == "write":
         # The timeout outlasts every outage in the tests, so any error is a failure of the test.
         with log.producer(delivery_timeout_ms=900_000) as producer:
-            for number in range(RECORDS_MAX):
+            for number in range(int(sys.argv[2]), RECORDS_MAX):
                 stored = producer.send("numbers", b"%d" % number, partition=number % 6).result()
                 print(time.time(), stored.partition, stored.offset, number, flush=True)
                 threading.Event().wait(0.2)  # This only limits the load. No check depends on it.

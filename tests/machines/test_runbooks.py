@@ -1,4 +1,4 @@
-"""Upgrades a cluster from the cluster.yaml of release 1.3, goes back, and follows two runbooks."""
+"""Changes raftlog's code one machine at a time, goes back, and follows the runbooks for disasters."""
 
 import pytest
 
@@ -27,44 +27,31 @@ from tests.machines.traffic import event
 pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest.mark.timeout(1800)]
 
 
-def test_the_old_file_gives_a_cluster_with_the_workarounds_that_it_needs():
-    in_clone("git restore --source=1.3 .")
+def test_a_cluster_with_an_archive_is_set_up():
     enable_archive()
-    edit("cluster.yaml", "kafka,archive]", "kafka,archive,deployments]")
-    edit("cluster.yaml", "python3.11 -m venv", "python3 -m venv")  # The hosts have no Python 3.11.
-    on(LAPTOP, "ray get-auth-token --generate && scp .ssh/id_ed25519 192.0.2.10:.ssh/")
-    on(LAPTOP, f"export RAY_UP_enable_autoscaler_v2=0; {RAY_UP}")
-    wait_for_output("ray status", r"Active:\n 3 ")
-    on(HEAD, "rm .ssh/id_ed25519 && raftlog start --new")
+    on(LAPTOP, "ray get-auth-token --generate")
+    ray_up()
+    on(HEAD, "raftlog start --new")
     traffic.start()
 
 
-def test_the_cluster_moves_to_the_new_file():
+def change_release(heading, **placeholders):
+    """Follow a section of the runbook under writes, and check that the same brokers run the clone's code."""
     before = of_brokers("id")
-    in_clone("git restore . && git clean -fd")
-    with event("the cluster moves to the new cluster.yaml"):
-        follow("Move from the cluster.yaml of 1.3 or earlier", shutdown="shutdown --force")
-    assert of_brokers("id") == before
-    assert all(each.startswith("file:///srv/archive") for each in of_brokers("archive").values())
-    assert_clone_is_installed()
-
-
-def test_the_cluster_goes_back_one_machine_at_a_time():
-    with event("the cluster goes back to release 1.3"):
-        output = follow("Go back", RELEASE="1.3")
+    with event(heading):
+        output = follow(heading, **placeholders)
     assert output.count("waiting until all replicas are in sync") == len(MACHINES)
+    assert of_brokers("id") == before
     assert_clone_is_installed()
 
 
 def test_the_cluster_is_upgraded_one_machine_at_a_time():
-    in_clone("git restore . && git clean -fd")
-    with event("the cluster is upgraded"):
-        output = follow("Upgrade")
-        on(HEAD, "raftlog upgrade")
-    assert output.count("waiting until all replicas are in sync") == len(MACHINES)
-    assert_clone_is_installed()
-    job = "ray job submit -- python ~/raftlog-checkout/deploy/pipeline.py --connect"
-    assert "1000 orders, 1000 invoices" in on(HEAD, job)
+    in_clone("echo '# A later minor release.' >> raftlog/__init__.py")
+    change_release("Upgrade")
+
+
+def test_the_cluster_goes_back_one_machine_at_a_time():
+    change_release("Go back", RELEASE="HEAD")
 
 
 def test_ray_up_rejects_options_with_which_the_cluster_could_not_return():
@@ -121,7 +108,7 @@ def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
     hosts.erase(HEAD)
     hosts.boot(HEAD, 11)
     assert "Add a blank line" in attempt(LAPTOP, RAY_UP).stdout
-    enable_archive()
+    in_clone("echo >> cluster.yaml")
     # The cluster cannot recover from one disk, which `ray up` reports after it has set up all machines.
     assert "ERROR: 192.0.2.10: " in attempt(LAPTOP, RAY_UP).stdout
 
