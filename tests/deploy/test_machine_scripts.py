@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import shutil
 import subprocess
 import sys
@@ -10,6 +11,10 @@ from pathlib import Path
 
 import pytest
 import yaml
+
+import raftlog
+from raftlog.actors import ray_connection
+from raftlog.errors import ClusterInUse, NoRay
 
 SCRIPTS = Path(__file__).parents[2] / "deploy" / "machines"
 PREPARE = f"bash {SCRIPTS}/prepare.sh {sys.executable} /options.yaml"
@@ -162,3 +167,25 @@ def test_a_new_major_version_is_installed_only_after_the_whole_cluster_has_stopp
 
     run(home, f"bash {scripts}/install.sh raftlog", code=shutdown_code, **machine)
     assert (home / "steps").read_text().splitlines() == steps
+
+
+def test_a_rejected_shutdown_prints_its_reason_without_the_logs_of_ray(monkeypatch):
+    attachments = []
+
+    def reject(name):
+        raise ClusterInUse(f"cluster {name} is in use")
+
+    monkeypatch.setattr(ray_connection, "attach_ray", lambda **options: attachments.append(options))
+    monkeypatch.setattr(raftlog, "shutdown", reject)
+    with pytest.raises(SystemExit, match="cluster default is in use"):
+        runpy.run_path(str(SCRIPTS / "shut_down.py"), run_name="__main__")
+    assert attachments == [{"log_to_driver": False}]
+
+
+def test_a_head_without_ray_needs_no_shutdown(monkeypatch):
+    def find_no_ray(**options):
+        raise NoRay("no Ray cluster is running")
+
+    monkeypatch.setattr(ray_connection, "attach_ray", find_no_ray)
+    monkeypatch.setattr(raftlog, "shutdown", pytest.fail)
+    runpy.run_path(str(SCRIPTS / "shut_down.py"), run_name="__main__")

@@ -55,7 +55,9 @@ def test_ray_up_fails_and_stops_nothing_while_a_program_is_writing():
     with event("ray up is rejected"):
         done = attempt(LAPTOP, RAY_UP)
     assert done.returncode
+    assert "is in use by 1 client" in done.stdout
     assert "the cluster keeps running with its current release" in done.stdout
+    assert "Failed to parse event" not in done.stdout
     assert of_brokers("pid") == before
     assert installed_versions() == [LAST_VERSION] * 3
     assert state_of_deployment() == "running"
