@@ -53,8 +53,8 @@ _RAYCLUSTER: Final = """\
 #     sed 's|{image}|YOUR_IMAGE|' deploy/kuberay/raycluster.yaml | kubectl apply -f -
 #     kubectl wait job -l app=raftlog-setup --for=condition=Complete --timeout=30m
 #
-# The same commands install the cluster and upgrade it.
-# For other options, generate your own manifest with `helm template`: see docs/operate/kubernetes-platform.md.
+# The same commands install the cluster and upgrade it. docs/operate/kubernetes-platform.md has the steps for
+# a new major version, and says how to generate a manifest with other options.
 """
 _ROCKSDB: Final = """\
 # raycluster.yaml without Redis: Ray's head keeps its state in RocksDB, on a claim that KubeRay creates.

@@ -374,3 +374,11 @@ def test_without_redis_only_the_storage_of_the_head_differs():
         assert annotations["raftlog/head-state"] == "rocksdb 8Gi"
         annotations["raftlog/head-state"] = "redis"
     assert cluster["spec"]["workerGroupSpecs"] == documents()[0]["spec"]["workerGroupSpecs"]
+
+
+def test_the_replacements_in_the_manual_find_their_text_in_the_manifest():
+    manual = (KUBERAY.parents[1] / "docs/operate/kubernetes-platform.md").read_text()
+    manifest = (KUBERAY / "raycluster.yaml").read_text()
+    image, consent = sorted(set(re.findall(r"\bs\|([^|]+)\|", manual)))
+    assert f"image: {image}\n" in manifest
+    assert manifest.count(consent) == 1
