@@ -44,7 +44,9 @@ def test_released_data_is_read_completely(name: str, tmp_path: Path, monkeypatch
     verify(data_dir)
 
     expected = manifest["contents"]
-    with LocalCluster(manifest["brokers"], data_dir=data_dir, config=NOTHING_EXPIRES) as cluster:
+    with LocalCluster(
+        manifest["brokers"], data_dir=data_dir, config=NOTHING_EXPIRES, upgrade=True
+    ) as cluster:
         log = cluster.log
         if name == "running":
             check_stream(log, data_dir / "acknowledged")

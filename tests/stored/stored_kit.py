@@ -89,16 +89,14 @@ def _set_clock(patch: pytest.MonkeyPatch, now_ms: int) -> None:
 @contextmanager
 def open_cluster() -> Iterator[raftlog.Log]:
     """Start the brokers of the unpacked fixture, and upgrade the cluster to the current feature level."""
-    with LocalCluster(BROKERS, data_dir=Path("brokers").absolute()) as cluster:
-        cluster.log.upgrade()
+    with LocalCluster(BROKERS, data_dir=Path("brokers").absolute(), upgrade=True) as cluster:
         yield cluster.log
 
 
 @contextmanager
 def open_cluster_on_ray() -> Iterator[raftlog.Log]:
     """Do the same on the Ray cluster to which this process is attached. The brokers end with that cluster."""
-    with raftlog.start(CLUSTER, brokers=BROKERS, data_dir=f"{HERE}/brokers") as log:
-        log.upgrade()
+    with raftlog.start(CLUSTER, brokers=BROKERS, data_dir=f"{HERE}/brokers", upgrade=True) as log:
         yield log
 
 

@@ -117,8 +117,8 @@ def test_the_reports_of_workers_are_combined():
     reports.add("a", TimeStatus([PartitionTime(0, 1, "in[0]"), PartitionTime(1, 1)], 2, 10, 2), 0.0)
     reports.add("a", TimeStatus([PartitionTime(0, 1, "in[0]")], 3, 11, 3), 5.0)
     reports.add("b", TimeStatus([PartitionTime(1, 7)], 1, 4, 1), 6.0)
-    assert reports.describe(7.0) == TimeStatus([PartitionTime(0, 1, "in[0]"), PartitionTime(1, 7)], 4, 15, 4)
-    assert reports.describe(6.0 + RECENT_S) == TimeStatus([PartitionTime(0, 1), PartitionTime(1, 7)], 4, 0, 0)
+    assert reports.describe(7.0) == TimeStatus([PartitionTime(0, 1, "in[0]"), PartitionTime(1, 7)], 0, 15, 4)
+    assert reports.describe(6.0 + RECENT_S) == TimeStatus([PartitionTime(0, 1), PartitionTime(1, 7)], 0, 0, 0)
 
 
 def test_a_rewind_ends_the_report_of_late_records():

@@ -56,6 +56,8 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
             (number, "succeeded", COMMAND) for number in numbers
         ]
     assert deployments["paused"].describe().state == "paused"
+    # The upgrade from 1.x holds a deployment, because its stored code may use what has been removed.
+    assert manifest.level > 12 or deployments["running"].describe().state == "held"
 
     send(log, "lines", b"second")
     for deployment in deployments.values():
