@@ -52,7 +52,7 @@ def test_a_broker_that_has_missed_the_upgrade_follows_without_consent(tmp_path: 
 
 @pytest.mark.slow
 def test_a_forced_recovery_of_old_folders_still_needs_consent(tmp_path: Path) -> None:
-    with unpacked(LAST_LEVEL_OF_1X, "stopped", tmp_path) as manifest:
+    with unpacked(LAST_LEVEL_OF_1X, "stopped", tmp_path):
         for lost in ("broker-1", "broker-2"):
             shutil.rmtree(Path("brokers", lost))
         recovered = CliRunner().invoke(app, ["recover", "--yes", "--data-dir", "brokers"])
@@ -61,4 +61,5 @@ def test_a_forced_recovery_of_old_folders_still_needs_consent(tmp_path: Path) ->
         with pytest.raises(IncompatibleVersion, match="--upgrade"), start_without_consent():
             pass
         with open_cluster() as log:
-            records.check(log, manifest)
+            for topic in records.COMPRESSIONS:
+                records.check_mixed_records(log, topic)
