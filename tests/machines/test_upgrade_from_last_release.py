@@ -48,7 +48,7 @@ def test_the_files_of_the_last_release_give_a_cluster():
     traffic.start()
 
 
-def test_ray_up_fails_and_stops_nothing_while_a_program_is_writing():
+def test_ray_up_fails_and_stops_no_broker_while_a_program_is_writing():
     before = of_brokers("pid")
     in_clone("git restore . && git clean -fd")
     enable_archive()
