@@ -1,11 +1,13 @@
 """The setup Job's steps for users, the archive and lost brokers, against real brokers without Ray."""
 
 import contextlib
+from types import SimpleNamespace
 
 import pytest
 from waiting import until
 
 import raftlog
+from raftlog.errors import NotRunning
 from raftlog.testing import LocalCluster
 from tests.deploy.fake_kuberay import on_head
 
@@ -42,3 +44,23 @@ def test_settle_stops_waiting_for_a_lost_broker(monkeypatch):
         with pytest.raises(SystemExit) as raised:
             on_head.settle(patience_s=0)
         assert raised.value.code == on_head.EXIT_BROKER_LOST
+
+
+def test_the_job_reports_the_old_data_before_it_upgrades_them(monkeypatch, capsys):
+    commands = []
+
+    def connect():
+        if not commands:
+            raise NotRunning("nothing has been changed", hint="upgrade", awaits_upgrade=True)
+        return contextlib.nullcontext(SimpleNamespace(describe_cluster=lambda: SimpleNamespace(brokers=[0])))
+
+    def run(command, check):
+        assert "nothing has been changed" in capsys.readouterr().out
+        commands.append(command)
+
+    monkeypatch.setattr(raftlog, "connect", connect)
+    monkeypatch.setattr(on_head, "subprocess", SimpleNamespace(run=run))
+    monkeypatch.setattr(on_head, "POLL_S", 0)
+    on_head.running(may_upgrade=True)
+    assert commands == [["raftlog", "start", "--upgrade"]]
+    assert capsys.readouterr().out == ""

@@ -40,20 +40,23 @@ def wait(
 
     deadline, previous = time.monotonic() + timeout_s, ""
     while True:
+        not_running = None
         try:
             with raftlog.connect() as log:
                 reason = why_not(log)
-        except (NotRunning, ConnectionLost, RequestTimeout) as error:
+        except NotRunning as error:
+            reason, not_running = str(error), error
+        except (ConnectionLost, RequestTimeout) as error:
             reason = str(error)
-            if on_not_running is not None and isinstance(error, NotRunning):
-                on_not_running(error)
         if not reason:
             return
         if time.monotonic() >= deadline:
             sys.exit(f"gave up after {timeout_s:.0f} seconds: {reason}")
         if reason != previous:
-            print(f"waiting: {reason}")
+            print(f"waiting: {reason}", flush=True)
         previous = reason
+        if on_not_running is not None and not_running is not None:
+            on_not_running(not_running)
         time.sleep(POLL_S)
 
 
