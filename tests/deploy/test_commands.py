@@ -70,7 +70,7 @@ def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(p
     first, *later = [parse(each) for each in commands(text) if each[0] == "start"]
     assert first["new"]
     assert later
-    assert all(options["recover_only"] for options in later)
+    assert all(options["recover_only"] or options["upgrade"] for options in later)  # Neither creates one.
 
 
 def test_the_ray_job_runs_the_pipeline_with_valid_options() -> None:
