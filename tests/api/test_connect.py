@@ -41,9 +41,10 @@ class FakeLaunch:
 
 @pytest.fixture
 def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
-    """Replace ``raftlog.actors.launch`` with a fake."""
+    """Replace the modules that start and find clusters on Ray with one fake."""
     fake = FakeLaunch()
-    monkeypatch.setattr(raftlog.actors, "launch", fake, raising=False)
+    for module in ("launch", "discovery", "ray_connection"):
+        monkeypatch.setattr(raftlog.actors, module, fake, raising=False)
     monkeypatch.setattr(connect, "_keepers", {})
     return fake
 
