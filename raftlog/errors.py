@@ -167,7 +167,11 @@ class InvalidReplicationFactor(RaftlogError, ValueError):
 
 
 class InvalidRecord(RaftlogError, TypeError):
-    """A key, value, header or timestamp has the wrong type.
+    """A key, value, header or timestamp has the wrong type, or a processor cannot use a record.
+
+    In ``dead_letter_on``, this class also stands for RecordTooLarge, and for a DeserializationError or a
+    SerializationError that blames the value. It thus covers bad JSON, a missing field, a value that does not
+    fit its schema, a rejected output and oversized state, but not a schema registry that is down.
 
     Remedy: Pass the type that the message names, or give the producer a serializer, such as
     ``value_serializer=raftlog.serde.json``.
@@ -176,9 +180,10 @@ class InvalidRecord(RaftlogError, TypeError):
 
 class InvalidField(InvalidRecord):
     """A record's value lacks a field that an aggregate, ``regroup`` or ``EventTime`` needs, or the field
-    cannot be used. The record becomes a dead letter if a later record is valid. Otherwise the worker waits.
+    cannot be used.
 
-    Remedy: Correct the name of the field, or the program that writes the records.
+    Remedy: Correct the name of the field if it is misspelt. Otherwise skip such records with
+    ``dead_letter_on=raftlog.errors.InvalidRecord``.
     """
 
 
@@ -203,14 +208,29 @@ class DeserializationError(RaftlogError, ValueError):
     hint = "seek past it with consumer.seek(topic_partition, offset + 1)"
 
 
+class TimeLimitExceeded(RaftlogError, TimeoutError):
+    """A call of a processor's or a queue's function has not returned within ``time_limit``.
+
+    Remedy: Find out what the call waits for, or skip such records with
+    ``dead_letter_on=raftlog.errors.TimeLimitExceeded``.
+    """
+
+
+class WorkerDied(RaftlogError):
+    """The processes of several workers have died while they worked on the same record or task.
+
+    Remedy: Find out why the record crashes the process, or skip such records with
+    ``dead_letter_on=raftlog.errors.WorkerDied``.
+    """
+
+
 class ProcessingFailed(RaftlogError):
-    """A ``log.process`` worker with ``on_error="raise"`` stopped at a record. Either its function raised an
-    exception, which is this error's cause, or an output was rejected. The error is also raised when
-    ``failures_max`` consecutive records have failed, when workers keep dying without a successful record, or
-    when too many calls hang beyond their ``time_limit``. A call with ``until`` also raises it if more than
-    five records have failed and none has succeeded, if an outage lasts three minutes, or if Ctrl-C has
-    stopped it. ``queue.work`` raises it if none of its results can be written. Details: topic, partition,
-    offset.
+    """A worker of ``log.process`` or ``queue.work`` has stopped, and has left its failing records unconsumed.
+
+    A run with ``until`` stops if a worker's calls have only failed for three minutes, or for ten seconds if
+    none has ever succeeded. It also raises this error after Ctrl-C. Any worker stops after ``failures_max``
+    dead letters in a row, at a record that has used up its retries with ``on_error="raise"``, or when too
+    many calls hang beyond their ``time_limit``. Details: topic, partition, offset.
     """
 
     hint = "fix the function and start it again: it resumes from the group's committed offsets"

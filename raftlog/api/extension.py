@@ -53,9 +53,8 @@ from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
 from raftlog.client.producer.sync_producer import Producer
-from raftlog.client.work.counted_retries import DELAY_MAX_S
 from raftlog.client.work.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
-from raftlog.client.work.patience import LONE_RECORDS_MAX
+from raftlog.client.work.failure_rule import DELAY_MAX_S
 from raftlog.errors import UnstableOffsets
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import ignore_exception
@@ -107,7 +106,6 @@ __all__ = [  # noqa: RUF022 - by subject
     "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
-    "LONE_RECORDS_MAX",
     "TaskDetails", "Unfinished",
 ]  # fmt: skip
 

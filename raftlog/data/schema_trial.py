@@ -12,7 +12,6 @@ from contextlib import suppress
 from math import ceil
 from typing import TYPE_CHECKING, Final
 
-from raftlog.api.extension import LONE_RECORDS_MAX
 from raftlog.data.planning import find_spans
 from raftlog.data.reading import read_span
 from raftlog.data.typed import TypedValues, unfit_error
@@ -27,6 +26,7 @@ if TYPE_CHECKING:
 
 NEIGHBOURS: Final = 100
 """How many records before the batch are tried, and how many of the newest records after it."""
+_FEW_RECORDS: Final = 5
 _OFFSETS_PER_RECORD: Final = 4
 """Transaction markers and aborted records have offsets too."""
 
@@ -52,7 +52,7 @@ def try_schema(log: Log, spans: Sequence[Span], isolation: Isolation, typed: Typ
             first_error = unfit_error(table, *min(reasons.items()))
 
     # A few records that do not fit say nothing about the schema, so they do not stop the group.
-    if first_error is None or tried_count <= LONE_RECORDS_MAX:
+    if first_error is None or tried_count <= _FEW_RECORDS:
         return False
     reset = shell_command("raftlog groups reset", group, first_error.topic, to="latest", cluster=log.name)
     raise DeserializationError(

@@ -6,13 +6,6 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-PASS_BAD_RECORDS: Final = (
-    "restart the processor with failures_max=1_000_000, which makes dead letters of them, and remove that "
-    "setting once it is past them, because during an outage it makes dead letters of good records too"
-)
-"""When many consecutive records fail, a worker assumes an outage and waits. This advice tells the user how to
-get past the records if they are in fact bad.
-"""
 REPORT_INTERVAL_S: Final = 5.0
 """How often a worker repeats its report."""
 REPORT_EXPIRY_S: Final = 20.0
@@ -57,8 +50,8 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     """
 
     state: str = WORKING
-    """One of the states above. A worker is "waiting" while it waits out failures, and "stuck" while a call
-    takes unusually long. The type is not a literal, so that later releases can add states.
+    """One of the states above. A worker is "waiting" while it repeats a call that fails, and "stuck" while a
+    call takes unusually long. The type is not a literal, so that later releases can add states.
     """
     for_s: float = 0.0
     """For how many seconds the worker has been in this state."""
@@ -78,9 +71,9 @@ class WorkerReport(msgspec.Struct, frozen=True, array_like=True):
     """The number of entries in the worker's keyed state."""
     state_bytes: int = 0
     """The encoded size of the worker's keyed state, including the keys."""
-    has_tried_all: bool = False
-    """True if the worker is backing off because its records keep failing, and it has already tried every
-    available record. The cause may then be bad records, and not an outage of an external service.
+    skip_argument: str | None = None
+    """The argument that would skip ``record``, such as "dead_letter_on=KeyError". It is None if the worker is
+    not waiting for a record, or if the function has raised RetryLater.
     """
     has_scattered_keys: bool = False
     """True if the worker has seen the same key in different partitions. The records of that key are then

@@ -21,7 +21,7 @@ from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
 from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
 from raftlog.record.time_status import explain_lateness
-from raftlog.record.worker_status import FAILED, LOST, PASS_BAD_RECORDS, RUNNING, STOPPED, STUCK, WAITING
+from raftlog.record.worker_status import FAILED, LOST, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
@@ -72,14 +72,12 @@ def _trouble_of(processor: ProcessorDescription) -> tuple[str, str]:
         what = f"has been stuck in a call for {since}{in_brackets(processor.record)}"
         return what, "find out what the call is waiting for, or set time_limit"
 
-    what = f"has been waiting out failures for {since}{in_brackets(processor.error)}"
-    if not processor.has_tried_all:
-        return what, "fix the cause, and the processor resumes by itself"
-    return (
-        f"{what}, and has tried every record that it can reach, so the records themselves may be bad",
-        f"if a service is down or the function is broken, fix that; if the records are bad, "
-        f"{PASS_BAD_RECORDS}",
-    )
+    failing = "a call" if processor.record is None else f"the call for {visible(processor.record)}"
+    what = f"has been repeating {failing} for {since}{in_brackets(processor.error)}"
+    remedy = "fix the cause, and the processor resumes by itself"
+    if processor.skip_argument is None:
+        return what, remedy
+    return what, f"{remedy}; if the record is bad, pass {visible(processor.skip_argument)}"
 
 
 def _cause_of_stall(group: GroupDescription, survey: Survey) -> tuple[str, str]:
