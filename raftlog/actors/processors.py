@@ -29,7 +29,7 @@ from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import Closed, ConfigError, RequestTimeout
 from raftlog.net.network import ignore_exception
 from raftlog.processing.calling.caller import Caller, NeedsMainThread
-from raftlog.processing.failures.evidence import Findings
+from raftlog.processing.failures.failure_policy import FailureHistory
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.gating import check_before_start, gated_outcome
 from raftlog.processing.workers.meter import Backlog, measure_backlog, showing_progress
@@ -87,10 +87,10 @@ class ProcessorHost:
             return
         self._caller.load_here()
 
-    def begin(self) -> None:
-        """Start the processing loop."""
+    def begin(self, history: FailureHistory) -> None:
+        """Start the processing loop, which continues the failures of the worker that it replaces."""
         self._check_not_restarted()
-        self._processing = self._log._start_work(self._work, self._caller, is_in_pool=True)
+        self._processing = self._log._start_work(self._work, self._caller, is_in_pool=True, history=history)
 
     def report(self) -> Report:
         """Return the worker's progress after REPORT_S, or earlier at its end or its first success."""
@@ -104,10 +104,6 @@ class ProcessorHost:
             if time.monotonic() >= deadline:
                 break
         return processing.report()
-
-    def note_peers(self, peers: Findings) -> None:
-        """Note what the other workers have found."""
-        self._running().note_peers(peers)
 
     def last_error(self) -> str | None:
         """Return the worker's latest error."""
@@ -202,18 +198,14 @@ class ActorWorker:
             reason = f"the constructor raised {type(error.cause).__name__}: {error.cause}"
             raise LoadFailed(reason, error) from error
 
-    async def begin(self) -> None:
+    async def begin(self, history: FailureHistory) -> None:
         """Start the actor's processing loop."""
-        await self._call("begin")
+        await self._call("begin", history)
 
     async def report(self) -> Report:
         """Return the actor's next report."""
         report: Report = await self._call("report")
         return report
-
-    async def note_peers(self, peers: Findings) -> None:
-        """Tell the actor's loop what the other workers have found."""
-        await self._call("note_peers", peers)
 
     async def last_error(self) -> str | None:
         """Return the latest error of the actor's loop."""

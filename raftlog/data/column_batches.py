@@ -203,8 +203,6 @@ class ColumnBatches:
         # ``_typed`` decodes the values into columns. It stays None if they are passed on as bytes.
         self._typed = None
         self._has_warned_of_repeated_values = False
-        self.has_matched = False
-        """Whether any record has matched the schema in this worker."""
         if schema is None:
             return
 
@@ -269,8 +267,6 @@ class ColumnBatches:
         # If the summary of the objects seen so far was replaced, derive the columns from it again.
         if inferred.seen is not self._typed.seen["value"]:
             self._typed = self._typed.with_seen({"value": inferred.seen})
-        # A record is a stray only if the records around it match the schema, so a stray proves a match.
-        self.has_matched |= bool(inferred.strays)
 
         places = list(map(_place_of, records))
         # ``inferred.end`` is the first record that needs other columns. The batch is cut off before it.
@@ -305,7 +301,6 @@ class ColumnBatches:
         if has_sink and {TOMBSTONE, "value"}.isdisjoint(typed.marked):
             tombstones = [at for at, record in enumerate(records) if record.value is None]
         rows, reasons = typed.convert_matching(table, [*tombstones, *strays])
-        self.has_matched |= len(rows) > 0
         misfits = {at: reason for at, reason in reasons.items() if not isinstance(reason, Loss)}
         # This maps the position of each record without a row to the reason, which is None for a tombstone.
         left_out = {**dict.fromkeys(tombstones), **misfits, **strays}

@@ -20,12 +20,6 @@ from raftlog.processing.item import Item, RecordT
 
 POLL_S: Final = 0.25
 """How often an idle loop checks whether it has reached the end."""
-WITNESS_RECORDS_MAX: Final = 10_000
-"""How far a worker reads beyond ``batch_records`` to find a record that succeeds. A longer run of bad records
-cannot be told from an outage.
-"""
-WITNESS_BYTES_MAX: Final = 256 << 20
-"""The same limit for the size of the values that the worker holds."""
 
 
 class RejectedOutput(NamedTuple):
@@ -45,8 +39,6 @@ class Source(Protocol[RecordT]):
 
     async def take(self, *, is_stopping: bool) -> None:
         """Submit the available records for which there is room, without waiting for more.
-
-        While ``Calls.wants_witnesses`` is true, the source submits further records even without room.
 
         The source sets ``Calls.changed`` when more records arrive. In at-most-once mode, the submitted
         records are already marked as processed.

@@ -19,8 +19,8 @@ from raftlog.processing.calling.output import Converter
 from raftlog.processing.calling.output_check import FailedResult, OutputCheck, encoded
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.early_results import early_items
+from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.engine.step import Step
-from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
 from raftlog.processing.planning.arguments import describe_work
@@ -48,6 +48,19 @@ class _StateCopy(dict[Any, Any]):
 
     def get(self, key: Any, default: Any = None) -> Any:
         return super().get(encoded(key, encode_key), default)
+
+
+class _Failures:
+    """Lets a step pause at every failure, so that the driver can raise it."""
+
+    def __init__(self) -> None:
+        self.skipped = SkippedCalls()
+
+    def skip_at_once(self, item: Item[Record], error: BaseException) -> bool:
+        return False
+
+    def may_continue_after(self, dead_letter: Item[Record], *, has_progressed: bool) -> bool:
+        return True
 
 
 class ProcessDriver:
@@ -236,13 +249,13 @@ class ProcessDriver:
         partition = self._part
         first_output = len(self.outputs)
         errors = list[BaseException]()
-        # A step calls the function for the waiting records and due timers, and ends at the first failure. The
-        # verdicts tell later steps what to do with a record that has failed.
-        verdicts = Verdicts()
+        # A step calls the function for the waiting records and due timers, and ends at the first failure.
+        # Later steps skip the record that has failed.
+        failures = _Failures()
         self._call.update_limits(self._now_ms, DEFAULT_MESSAGE_BYTES_MAX)
 
         while partition.has_work():
-            step = Step(self._call, verdicts, [partition], lambda _item, error: errors.append(error))
+            step = Step(self._call, failures, [partition])
             step.run(CallWatch(0.0), sys.maxsize)
             # ``early_items`` has the early results, which a real worker adds to its next commit.
             for item in step.items[partition] + early_items(partition):
@@ -252,7 +265,7 @@ class ProcessDriver:
                 error = step.failure.error
                 errors.append(error.error if isinstance(error, FailedResult) else error)
                 # Mark the record as a dead letter, so that the next step skips it.
-                verdicts.add_final(Item(step.current.record, is_dead=True))
+                failures.skipped.add(Item(step.current.record, is_dead=True))
             partition.note_committed(partition.progress())
 
         if errors:

@@ -133,10 +133,6 @@ class CallWatch:
         self.call_seen_at = now
         return None
 
-    def mean_call_s(self) -> float:
-        """Return the mean duration of the calls so far."""
-        return (asyncio.get_running_loop().time() - self.started_at) / max(self._latest_call_number, 1)
-
     def add_to(self, totals: CallTotals, ended_at: float | None = None) -> None:
         """Add the calls that have ended. Without ``ended_at``, use the latest :meth:`observe`."""
         if ended_at is None:

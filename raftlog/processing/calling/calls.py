@@ -15,8 +15,9 @@ from random import Random
 from typing import Any, Final
 
 from raftlog.client.consumer.group_membership import AfterJoining
-from raftlog.client.work.runner import Convert, Raised
+from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import ProcessStats, Work
+from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.batch_call import batch_call
 from raftlog.processing.calling.call_outcomes import CallOutcomes
 from raftlog.processing.calling.call_queue import CallQueue
@@ -31,12 +32,8 @@ from raftlog.processing.calling.running_calls import RunningCalls, wait_for_call
 from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.failure_report import WAITING_AFTER_S, FailureReport
-from raftlog.processing.failures.pacer import Next
-from raftlog.processing.failures.refusals import RefusedCall
-from raftlog.processing.failures.rules import Rules
-from raftlog.processing.failures.suspects import Ticket
+from raftlog.processing.failures.healing import Healer
 from raftlog.processing.item import Item
-from raftlog.record.types import Record
 
 
 class Calls:
@@ -53,18 +50,16 @@ class Calls:
         check: OutputCheck,
         stats: ProcessStats,
         random: Random,
-        *,
-        has_windows: bool,
     ) -> None:
         self._work = work
         config = self._config = work.config
         self.caller: Final = caller
         self.check: Final = check
         self.converter: Final = Converter(work, check)
-        self.report: Final = FailureReport(work)
-        self.policy: Final = FailurePolicy(Rules.of(work, has_windows=has_windows), random)
+        self.policy: Final = FailurePolicy(work, random)
+        self.report: Final = FailureReport(work, self.policy.rule)
+        self.healer: Final = Healer(work, caller, self.policy, self.report, random, self._on_healer_ended)
         self.running: Final = RunningCalls(config, self._on_changed, self._stop_with)
-        self.policy.deadline.count_calls = partial(len, self.running)
         self.rate: Final = None if config.rate_limit is None else RateLimit(config.rate_limit)
 
         self.changed: Final = asyncio.Event()
@@ -76,12 +71,10 @@ class Calls:
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
         self.after_joining: AfterJoining | None = None
         """The check that the source's consumer makes whenever it has joined the group."""
-        self.replacement_function: tuple[Callable[[Record], Any], Convert] | None = None
-        """What to call for each record in place of the user's function, and how to convert its result."""
         self.sampler: Sampler | None = None
         """Chooses the columns for each batch, if they are inferred."""
 
-        self._stats = stats
+        self.stats: Final = stats
         self._queue = CallQueue(config)
         self.outcomes: Final = CallOutcomes(
             work=work,
@@ -107,23 +100,15 @@ class Calls:
         return not self._queue and len(self.running) < self._config.threads
 
     @property
-    def wants_witnesses(self) -> bool:
-        """Whether the source should submit further records even if it has no room, because the failure policy
-        may need them.
-        """
-        return not self._queue and self.policy.lacks_witnesses
-
-    @property
     def is_waiting(self) -> bool:
-        """Whether failures have kept the worker from making progress for some time."""
-        now = asyncio.get_running_loop().time()
-        since = self.policy.waiting_since(now)
-        return since is not None and now - since >= WAITING_AFTER_S
+        """Whether a call has been failing for some time."""
+        oldest = self.policy.oldest_failing()
+        return oldest is not None and asyncio.get_running_loop().time() - oldest.since >= WAITING_AFTER_S
 
     def update_status(self, now: float) -> bool:
         """Tell the report if a call is stuck or the worker is waiting, and return whether either is so.
 
-        A call is *stuck* if it has been running for unusually long. A worker is *waiting* if its calls keep
+        A call is *stuck* if it has been running for unusually long. A worker is *waiting* if a call keeps
         failing, or if it is a mirror that cannot copy from Kafka.
         """
         if self.running.oldest_stuck_call is not None:
@@ -132,18 +117,9 @@ class Calls:
             self.report.note_stuck(records[0], len(records), since, now)
             return True
 
-        waiting_since = self.policy.waiting_since(now)
-        if waiting_since is not None and self.is_waiting:
-            # Name the oldest failing record or, if none is failing, the one for which the function has last
-            # raised RetryLater.
-            oldest = next((item.record for item in self.policy.failing), self.outcomes.last_postponed_record)
-            self.report.note_waiting(
-                oldest,
-                waiting_since,
-                now,
-                has_tried_all=self.policy.pacer.has_tried_all(now),
-                is_network=self.policy.deadline.has_network_failed,
-            )
+        oldest = self.policy.oldest_failing()
+        if oldest is not None and self.is_waiting:
+            self.report.note_waiting(oldest, oldest.since, now)
             return True
 
         mirror_down_since = self.report.mirror_failing_since
@@ -155,16 +131,23 @@ class Calls:
     def submit(self, items: Sequence[Item[Any]], *, may_wait: bool = True) -> None:
         """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
         if items:
-            may_wait = may_wait and not self.policy.failing
             self._queue.add(items, asyncio.get_running_loop().time(), may_wait=may_wait)
             self._start_calls()
 
-    def submit_trials(self, items: Sequence[Item[Any]]) -> None:
-        """Queue calls that only serve as witnesses. They are discarded once no other suspect is left."""
-        for item in items:
-            item.is_trial = True
-        self.outcomes.trials += items
-        self.submit(items, may_wait=False)
+    def hold_failed(self, item: Item[Any], error: BaseException) -> None:
+        """Note a failure whose call the source repeats itself, and wake the loop when that is due.
+
+        If the item becomes a dead letter instead, the source passes it to ``outcomes.count_dead_letter``.
+        """
+        if (call := self.outcomes.hold_failed(item, error)) is not None:
+            asyncio.get_running_loop().call_at(call.due_at, self.changed.set)
+        self._start_calls()
+
+    def conclude_rejection(self, item: Item[Any], error: BaseException) -> bool:
+        """Note that the producer has rejected an output, and return whether its item is now a dead letter."""
+        is_dead = self.outcomes.conclude_rejection(item, error)
+        self._start_calls()
+        return is_dead
 
     def discard(self, items: Sequence[Item[Any]]) -> None:
         """Make no further calls for these items, and ignore the results of those that are running."""
@@ -181,14 +164,14 @@ class Calls:
 
     def note_skipped(self, count: int) -> None:
         """Count records for which there will be no call, because they were deleted before they were read."""
-        self._stats.skipped += count
+        self.stats.skipped += count
         self.report.skipped = self.report.skipped.plus(count, asyncio.get_running_loop().time())
 
     def note_copied(self, count: int) -> None:
         """Count records that a mirror has copied and committed. No user function is called for them."""
-        self._stats.records_in += count
-        self._stats.records_out += count
-        self._stats.succeeded += count
+        self.stats.records_in += count
+        self.stats.records_out += count
+        self.stats.succeeded += count
 
     def close(self) -> None:
         """Cancel all calls. A call that is running in a thread continues, but its result is ignored."""
@@ -196,6 +179,7 @@ class Calls:
         if self._timer is not None:
             self._timer.cancel()
         self.running.cancel()
+        self.healer.cancel()
 
     # -- starting calls --------------------------------------------------------------------------------------
 
@@ -205,6 +189,27 @@ class Calls:
 
     def _stop_with(self, error: BaseException) -> None:
         self.error = self.error or error
+
+    def _on_healer_ended(self, error: ProcessingFailed | None) -> None:
+        if error is not None:
+            self._stop_with(error)
+        asyncio.get_running_loop().call_soon(self._on_changed)
+
+    def may_call(self) -> bool:
+        """Return whether a call that is due may begin. If the worker is broken, have it replaced first.
+
+        Before a worker is replaced or gives up, it waits for its running calls, because one may succeed.
+        """
+        policy = self.policy
+        if self.healer.is_replacing:
+            return False
+        if not policy.is_broken and policy.overdue is None:
+            return True
+        if self.running:
+            return self.running.oldest_stuck_call is not None  # A call that hangs must not stop all others.
+        if policy.overdue is None and not self.is_winding_down:
+            self.healer.replace()
+        return False
 
     def _start_calls(self, now: float = 0.0) -> None:
         """Start as many calls as the threads, the rate limit and the failure policy allow.
@@ -222,7 +227,10 @@ class Calls:
         if self.is_winding_down and not self._makes_waiting_calls_when_stopping:
             # The worker is stopping, so it drops the calls that have not started.
             queue.clear()
-            policy.drop_retries(has_running_calls=bool(self.running))
+            policy.drop_retries(now)
+        if policy.overdue is not None and not (self.running or self.is_winding_down):
+            self._stop_with(self.report.overdue_error(policy.overdue, now - (policy.streak.began_at or now)))
+            self.changed.set()
 
         call = self._call_in_sequence if self._config.batch_size is None else self._call_as_batch
         threads = self._config.threads
@@ -234,15 +242,17 @@ class Calls:
             # New records are ready once their batch is full or has waited long enough. A stopping worker does
             # not wait for that.
             ready_at = 0.0 if self.is_winding_down and queue else queue.ready_at()
-            choice = policy.next_call(now, self.running.count_without_slow, has_new=ready_at <= now)
-            if choice is Next.NOTHING:
-                wake_at = min(policy.pacer.wake_at, ready_at if ready_at > now else math.inf)
+            if (due_at := policy.wake_at(ready_at)) > now:
+                wake_at = due_at
+                break
+            if not self.may_call():
                 break
 
-            items = self._items_for(choice, now)
+            retried = policy.take_retry(now)
+            items = queue.take(self.permits(now)) if retried is None else [retried]
             if rate is not None:
                 rate.spend(len(items), now)
-            self.running.start(partial(call, items, policy.ticket(now)))
+            self.running.start(partial(call, items))
 
         # Keep a single timer, which is due at ``wake_at``. Infinity means that no call is waiting for a time.
         if self._timer is not None and self._timer_due_at != wake_at:
@@ -252,23 +262,12 @@ class Calls:
             self._timer = loop.call_at(wake_at, self._on_due, wake_at)
             self._timer_due_at = wake_at
 
-    def _items_for(self, choice: Item[Any] | RefusedCall | Next, now: float) -> list[Item[Any]]:
-        if isinstance(choice, Next):
-            return self._queue.take(1 if self.policy.failing else self.permits(now))
-        if not isinstance(choice, RefusedCall):
-            return [choice]
-
-        items = choice.items[: choice.size]
-        self._queue.put_back(choice.items[choice.size :])
-        self._stats.retries += sum(not item.attempts for item in items)  # the call counts the others
-        return items
-
     @property
     def _makes_waiting_calls_when_stopping(self) -> bool:
         """Whether a worker that is stopping still makes the calls that are waiting."""
         if self._config.semantics == "at-most-once":
             return True
-        is_failing = self.policy.is_failing or self.is_waiting
+        is_failing = self.policy.oldest_failing() is not None or self.policy.is_broken
         return self.is_sequential and self.rate is None and not is_failing
 
     def _on_due(self, now: float) -> None:
@@ -279,34 +278,30 @@ class Calls:
         """Return for how many records the function may be called now, one after another."""
         return self._config.batch_records if self.rate is None else self.rate.available(now)
 
-    def start(self, job: Callable[[Ticket, CallWatch], Coroutine[Any, Any, None]]) -> None:
+    def start(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]]) -> None:
         """Run a job that calls the user's function itself. It counts as a call, and its error stops the
         loop.
         """
-        self.running.start(partial(job, self.policy.ticket(asyncio.get_running_loop().time())))
+        self.running.start(job)
 
     # -- making calls ----------------------------------------------------------------------------------------
 
-    async def _call_in_sequence(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+    async def _call_in_sequence(self, items: list[Item[Any]], watch: CallWatch) -> None:
         """Call the function for one record after another until one fails, and collect results meanwhile.
 
-        The items after a failed one return to the queue. ``ticket`` says when the sequence began, and
-        ``watch`` receives the result of each call.
+        The items after a failed one return to the queue. ``watch`` receives the result of each call.
         """
         not_begun = deque(items)
         begun = deque[Item[Any]]()
-        function, convert = self.replacement_function or (
-            self.converter.deserializing(self.caller.function),
-            self.converter.convert,
-        )
+        function = self.converter.deserializing(self.caller.function)
         if len(items) > 1:
-            watch.collect_results = partial(self._accept_successes_so_far, begun, watch.results, ticket)
+            watch.collect_results = partial(self._accept_successes_so_far, begun, watch.results)
 
         # The function's thread moves each item from ``not_begun`` to ``begun`` when it starts the item's
         # call.
         records = self._begin_each(not_begun, begun)
-        await wait_for_calls(watch, self.caller.call_each(watch, function, records, convert))
-        self._accept_successes_so_far(begun, watch.results, ticket)
+        await wait_for_calls(watch, self.caller.call_each(watch, function, records, self.converter.convert))
+        self._accept_successes_so_far(begun, watch.results)
 
         # A result that ``_accept_successes_so_far`` has left is a failure, and belongs to the first item that
         # is still in ``begun``.
@@ -315,9 +310,7 @@ class Calls:
             self._queue.put_back([item for item in (*begun, *not_begun) if not item.is_discarded])
 
         if failed:
-            if len(items) > 1:  # the failed call began later than its sequence
-                ticket = Ticket(ticket.number, asyncio.get_running_loop().time() - watch.mean_call_s())
-            await self.outcomes.conclude(failed, [watch.results.popleft()], ticket)
+            await self.outcomes.conclude(failed, [watch.results.popleft()])
 
     def _begin_each(self, not_begun: deque[Item[Any]], begun: deque[Item[Any]]) -> Iterator[Any]:
         """Yield the records for which the function is called. This runs on the function's thread."""
@@ -328,26 +321,26 @@ class Calls:
                 item.is_discarded |= not self.may_begin()
             if not item.is_discarded:
                 if item.attempts:
-                    self._stats.retries += 1
+                    self.stats.retries += 1
                 begun.append(item)
                 yield item.record
 
-    def _accept_successes_so_far(self, begun: deque[Item[Any]], results: deque[Any], ticket: Ticket) -> None:
+    def _accept_successes_so_far(self, begun: deque[Item[Any]], results: deque[Any]) -> None:
         """Accept the successful results of a sequence so far."""
         # The function's thread may append more meanwhile, and only the last result can be a failure.
         count = len(results)
         if count and type(results[count - 1]) is Raised:
             count -= 1
         if count == 1:
-            self.outcomes.accept([begun.popleft()], [results.popleft()], ticket)
+            self.outcomes.accept([begun.popleft()], [results.popleft()])
         elif count:
             # This calls ``popleft`` ``count`` times without a loop in Python, which would slow down a cheap
             # function.
             items = list(starmap(begun.popleft, repeat((), count)))
             successes = list(starmap(results.popleft, repeat((), count)))
-            self.outcomes.accept(items, successes, ticket)
+            self.outcomes.accept(items, successes)
 
-    async def _call_as_batch(self, items: list[Item[Any]], ticket: Ticket, watch: CallWatch) -> None:
+    async def _call_as_batch(self, items: list[Item[Any]], watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
         plan = None
         if self.sampler is not None:
@@ -355,7 +348,7 @@ class Calls:
             if plan is None:  # the worker is stopping
                 return
 
-        self._stats.retries += sum(item.attempts > 0 for item in items)
+        self.stats.retries += sum(item.attempts > 0 for item in items)
         batch = batch_call(self.caller.function, self.converter, self._work, plan)
         records = [item.record for item in items]
         watch.batch_size = len(items)
@@ -367,9 +360,9 @@ class Calls:
 
         outcome = watch.results.popleft()
         if type(outcome) is Raised:
-            await self.outcomes.conclude_failed_batch(items, outcome, ticket)
+            await self.outcomes.conclude_failed_batch(items, outcome)
         else:
-            await self.outcomes.conclude(items, outcome, ticket)
+            await self.outcomes.conclude(items, outcome)
 
     async def _plan_columns(self, sampler: Sampler, items: list[Item[Any]]) -> tuple[Any, list[Item[Any]]]:
         """Return the *plan*, which says which inferred columns the function receives, and the items for it.
@@ -381,5 +374,5 @@ class Calls:
         size = 0 if plan is None else plan.size
         self._queue.put_back([item for item in items[size:] if not item.is_discarded])
         if plan is None:
-            self.policy.forget(items)
+            self.policy.forget(items, asyncio.get_running_loop().time())
         return plan, items[:size]

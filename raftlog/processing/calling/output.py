@@ -22,11 +22,9 @@ from raftlog.processing.calling.output_check import (
     FailedResult,
     InvalidReturnValue,
     OutputCheck,
-    ReturnedError,
     encoded,
 )
 from raftlog.processing.calling.regroup_functions import CopyRecord
-from raftlog.processing.failures.evidence import blame, recheck
 from raftlog.processing.item import stored_record
 from raftlog.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.processing.stored_state.layout import WATERMARK_HEADER
@@ -102,7 +100,7 @@ def _serialization_error(value: Any, cause: Exception) -> SerializationError:
     """Return the error for a value on which the user's serializer has raised ``cause``."""
     problem = f"cannot serialise a value of type {type(value).__name__}: {cause!r}"
     error = SerializationError(problem, hint="")
-    # Chain the original error, so that the failure policy can recognize a network error in the serializer.
+    # Chain the original error, which says whether the value is to blame, and which the program may name.
     error.__cause__ = cause
     return error
 
@@ -131,11 +129,6 @@ class Converter:
         # The source is read as a log if ``order`` is "partition", and otherwise as a queue of tasks.
         self.convert: Final = self.result_of if config.order == "partition" else self._result_of_task
         """Converts and checks the function's return value for one record or task."""
-        self._last_readable: bytes | None = None
-        # Immediate retries serve to rule out an outage quickly. A worker that does not wait out outages has
-        # no use for that, and leaves all retries to the failure policy.
-        self.immediate_retries: Final = config.retries if work.waits_out_outages else 0
-        """How many times to retry a deserializer or a timestamp function immediately after it has raised."""
 
         self._reads_json = config.value_deserializer is serde.json.deserialize
         self._serializer = config.value_serializer
@@ -166,9 +159,8 @@ class Converter:
             value = self._deserializer(raw)
         except RetryLater:
             raise
-        except Exception as error:  # noqa: BLE001  the deserializer is user code, and may raise anything
-            value = self._deserialize_again(self._deserializer, raw, error)
-        self._last_readable = raw
+        except Exception as error:  # the deserializer is user code, and may raise anything
+            raise DeserializationError(f"cannot deserialise the value: {error!r}", hint="") from error
 
         if type(record) is Record:
             return msgspec.structs.replace(record, value=value)
@@ -176,21 +168,6 @@ class Converter:
         msgspec.structs.force_setattr(record, "_raw", raw)
         msgspec.structs.force_setattr(record, "value", value)
         return record
-
-    def _deserialize_again(self, deserializer: Callable[[bytes], Any], raw: bytes, first: Exception) -> Any:
-        """Retry a deserializer that has raised, and return the value. Raise DeserializationError if it keeps
-        failing.
-        """
-        outcome, is_proven = recheck(
-            deserializer, raw, error=first, last_good=self._last_readable, retries=self.immediate_retries
-        )
-        if type(outcome) is not Raised:
-            return outcome
-        if isinstance(outcome.error, RetryLater):
-            raise outcome.error
-        error = DeserializationError(f"cannot deserialise the value: {outcome.error!r}", hint="")
-        blame(error, "deserializer", is_proven=is_proven)
-        raise error from outcome.error
 
     def deserializing(self, function: Callable[[Record], Any]) -> Callable[[Record], Any]:
         """Return a function that calls this one with the deserialized record."""
@@ -238,7 +215,7 @@ class Converter:
             InvalidReturnValue, FailedResult.
         """
         if isinstance(returned, BaseException):
-            raise ReturnedError(returned)
+            raise FailedResult(returned)
 
         if self._serializer is not None:
             # The function of a ``regroup`` stage has returned a bare string or number, which the user may

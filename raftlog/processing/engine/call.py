@@ -12,7 +12,6 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.work.dead_letters import TIMER_HEADER
-from raftlog.client.work.runner import Raised, retry_signal
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.processing.calling.output import Converter
@@ -21,7 +20,6 @@ from raftlog.processing.engine.columns import ColumnParser
 from raftlog.processing.engine.function import operator_for
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
 from raftlog.processing.event_time.partition import RETRIED_SLOT, PartitionState, TimerRecord
-from raftlog.processing.failures.evidence import blame, recheck
 from raftlog.processing.stored_state.layout import MAIN, address_of, split_address
 from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
@@ -86,8 +84,7 @@ class StateCall:
         output.
         """
 
-        self._last_record_with_time: Record | None = None
-        """The latest record for which the timestamp function has worked."""
+        self._has_checked_unit = False
         self._has_checked_speed = False
         self._has_slots = isinstance(function, Operator)
 
@@ -132,7 +129,7 @@ class StateCall:
         try:
             return self._extract_time(record)
         except Exception:
-            # If the filter fails too, the record is judged by the error about its time.
+            # If the filter fails too, the record fails with the error about its time.
             with suppress(Exception):
                 if self._where is not None and not self._where(self.deserialized(record)):
                     return NEVER
@@ -162,17 +159,11 @@ class StateCall:
                     # needs no time field.
                     return 0
                 error.hint = _hint_for_table_without_times()
-            # Tell the failure policy which code has failed, but leave it to decide whether the record is bad.
-            # If the producer has renamed the time field, dead-lettering at once would hit every later record
-            # too.
-            blame(error, "timestamp")
             raise
-        except Exception as error:  # noqa: BLE001  the timestamp function is user code, and may raise anything
-            at = self._retry_time_extraction(extract, record, error)
 
-        if self._last_record_with_time is None:  # This is the first record with a time.
+        if not self._has_checked_unit:
+            self._has_checked_unit = True
             self._warn_if_unit_seems_wrong(at)
-        self._last_record_with_time = record
         return at
 
     def _warn_if_unit_seems_wrong(self, at: int) -> None:
@@ -183,26 +174,6 @@ class StateCall:
     def _is_table(self, topic: str) -> bool:
         position = self.operator.table_input
         return self.work.feeds_table or (position is not None and topic == self.work.source[position])
-
-    def _retry_time_extraction(
-        self, extract: Callable[[Record], int], record: Record, first: Exception
-    ) -> int:
-        """Retry a timestamp function that has raised, and return the event time. Raise its error if it keeps
-        failing.
-        """
-        retries = 0 if retry_signal(first) else self._converter.immediate_retries
-        outcome, is_proven = recheck(
-            lambda candidate: index(extract(self.deserialized(candidate))),
-            record,
-            error=first,
-            last_good=self._last_record_with_time,
-            retries=retries,
-        )
-
-        if type(outcome) is not Raised:
-            return index(outcome)
-        blame(outcome.error, "timestamp", is_proven=is_proven)
-        raise outcome.error
 
     def time_error(self, at: int, *, is_regrouped: bool) -> InvalidRecord | None:
         """Return the reason why no record can have this time, or None if the time is valid."""

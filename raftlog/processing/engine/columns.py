@@ -49,13 +49,6 @@ class Columns:
         index = bisect_left(self.irregular, start)
         return self.irregular[index] if index < len(self.irregular) else len(self.records)
 
-    def has_valid_after(self, record: Record) -> bool:
-        """Return whether any later record in this batch than ``record`` has valid fields."""
-        start = self.position_of(record) + 1
-        later_count = len(self.records) - start
-        later_irregular_count = len(self.irregular) - bisect_left(self.irregular, start)
-        return later_count > later_irregular_count
-
 
 class ColumnParser:
     """Extracts the event time and other fields from JSON records in one pass, without running user code."""

@@ -2,8 +2,8 @@
 
 :meth:`Step.run` runs on the thread of the user's function, and has exclusive access to the partitions
 meanwhile. The watermark advances record by record, so the results do not depend on where one step ends and
-the next begins. A step pauses at a call that fails, and the module ``failures`` decides whether that call is
-retried or dead-lettered.
+the next begins. A step pauses at a call that fails, unless the program has named its error. A later run
+repeats that call, or skips it if it has become a dead letter meanwhile.
 
 ``_consume`` and ``_fire`` can process any record and timer. Before each, the step lets the operator take a
 shortcut (see :class:`~.operator.Operator`), for which it has the methods in the section "for shortcuts".
@@ -12,37 +12,50 @@ shortcut (see :class:`~.operator.Operator`), for which it has the methods in the
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
-from itertools import chain, islice
-from operator import attrgetter
-from typing import Any, Final, NoReturn
+from itertools import islice
+from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
 
 from raftlog.client.work.dead_letters import TIMER_HEADER
 from raftlog.client.work.runner import Convert, Raised, unconverted
 from raftlog.client.work.work import Output
-from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.errors import InvalidRecord
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.columns import Columns
 from raftlog.processing.engine.early_results import keep_latest
 from raftlog.processing.engine.operator import Effect, EntryCache
-from raftlog.processing.engine.verdicts import Verdicts
+from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
-from raftlog.processing.failures.evidence import Code, Success
-from raftlog.processing.item import Item
+from raftlog.processing.item import Item, call_id
 from raftlog.processing.stored_state.layout import KEY_PREFIX, forwarded_in, is_watermark
 from raftlog.record.pipeline_layout import late_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
 
-_OUTPUTS: Final = attrgetter("outputs")
-_VALUE: Final = attrgetter("value")
+
+class FailureHandler(Protocol):
+    """What a step asks about failures. The methods run on the function's thread."""
+
+    @property
+    def skipped(self) -> SkippedCalls:
+        """The calls that have become dead letters outside a step."""
+
+    def skip_at_once(self, item: Item[Record], error: BaseException) -> bool:
+        """Make a record a dead letter if its error needs no pause, and return whether it has become one."""
+
+    def may_continue_after(self, dead_letter: Item[Record], *, has_progressed: bool) -> bool:
+        """Count a dead letter, and return whether the step may go on.
+
+        Args:
+            has_progressed: whether a record or a timer has been processed since the previous dead letter.
+        """
 
 
 class _Paused(Exception):
@@ -58,17 +71,12 @@ class Step:
 
     Args:
         call: calls the operator.
-        verdicts: the outcomes of calls that have failed before.
+        failures: decides which calls are skipped.
         partitions: the partitions that have work.
-        reject: makes a dead letter of a record that cannot be passed to the operator.
     """
 
     def __init__(
-        self,
-        call: StateCall,
-        verdicts: Verdicts,
-        partitions: Iterable[PartitionState],
-        reject: Callable[[Item[Record], BaseException], None],
+        self, call: StateCall, failures: FailureHandler, partitions: Iterable[PartitionState]
     ) -> None:
         # A step is carried out in one or more *runs*, because it pauses at a failed call or at the rate
         # limit. A *shortcut* is an operator's way of handling many records or timers at once.
@@ -80,6 +88,8 @@ class Step:
         """The item of the latest call."""
         self.failure: Raised | None = None
         """The failure at which the latest run has paused."""
+        self.is_extracting_time = False
+        """Whether the latest call is that of the timestamp function, and has not returned."""
         self.successes = 0
         """The number of calls that have succeeded in the latest run."""
 
@@ -96,12 +106,14 @@ class Step:
         """Cleared by a shortcut that has failed to fire many timers at once, for the same reason."""
 
         self._columns: dict[PartitionState, Columns] = {}
-        self._timer_successes = 0
-        self._timers_had_outputs = False
         self._operator = call.operator
         self._cache: EntryCache | None = None
-        self._verdicts = verdicts
-        self._dead_letter = reject
+        self._failures = failures
+        self._skipped = failures.skipped
+        self._resumable: Item[Record] | None = None
+        """The item at which the general path has paused. A shortcut's result is not a whole effect."""
+        self._checked: tuple[Item[Record], int, Effect] | None = None
+        """A call whose outputs were checked during a pause, with the watermark that it saw and its effect."""
 
         self._late_topic = late_topic_of(call.work.pipeline)
         self._has_state = config.state is not None
@@ -111,6 +123,8 @@ class Step:
         self._unfinished_partitions = deque(self.items)
         self._remaining_capacity = config.batch_records
         """How many more records and timers fit in this step."""
+        self._capacity_without_progress = self._remaining_capacity
+        """What ``_remaining_capacity`` would be if only dead letters and watermarks had been added lately."""
         self._permits = 0
         """How many calls may succeed in the current run."""
         # A key whose state is still in format 1 must be converted before its call.
@@ -137,9 +151,9 @@ class Step:
         """
         self.watch = watch
         self._permits = permits
-        self.failure = None
+        self.failure = self._resumable = None
+        self.is_extracting_time = False
         self.successes = 0
-        self._timer_successes = 0
         self._cache = self._operator.new_cache()
 
         is_abandoned = False
@@ -164,30 +178,16 @@ class Step:
         if self._cache is not None:
             self._cache.write_back()
 
-    def success(self, known_outputs: Container[Code]) -> Success:
-        """Summarize the successful calls of the latest :meth:`run` for the failure policy.
+    def take_progress(self) -> bool:
+        """Return whether a record or a timer has been processed since the last dead letter or such call."""
+        has_progressed = self._remaining_capacity < self._capacity_without_progress
+        self._capacity_without_progress = self._remaining_capacity
+        return has_progressed
 
-        Args:
-            known_outputs: the parts of the user's code that have produced outputs before. For these parts,
-                the items are not searched for outputs.
-        """
-
-        ran: list[Code] = ["timer"] if self._timer_successes else []
-        with_outputs: list[Code] = ["timer"] if self._timers_had_outputs else []
-        if self.successes > self._timer_successes:
-            ran += "function", "timestamp", "deserializer"
-            if "function" in known_outputs or self._records_had_outputs():
-                with_outputs.append("function")
-        return Success(tuple(ran), tuple(with_outputs), self.successes)
-
-    def _records_had_outputs(self) -> bool:
-        items = list(chain.from_iterable(self.items.values()))
-        # Return whether any input record has produced an output. Outputs are in ``item.value`` or in
-        # ``item.outputs``. With event time, ignore ``item.value``, because it then holds only the results of
-        # windows, which come from timers.
-        if self._event_time is None and any(map(_VALUE, items)):
-            return True
-        return any(item.kind == "record" and not item.is_dead for item in filter(_OUTPUTS, items))
+    def accept_checked(self, part: PartitionState, effect: Effect) -> None:
+        """Have the next run apply this effect of the paused call, whose outputs have now been checked."""
+        if self._resumable is self.current:
+            self._checked = self.current, part.watermark, effect
 
     def _run_partition(self, part: PartitionState) -> bool:
         """Process a partition's due timers and waiting records, and return whether none are left.
@@ -197,8 +197,7 @@ class Step:
         """
         call = self.call
         operator = self._operator
-        # ``verdicts`` stores the outcomes of calls that were decided while the step was paused at a failure.
-        verdicts = self._verdicts
+        skipped = self._skipped
 
         part.note_clock(call.now_ms)
         call.warn_if_slow()
@@ -213,18 +212,23 @@ class Step:
         only_input = part.inputs[0] if len(part.inputs) == 1 else None
 
         # Due timers come before the next record. For both, first offer the operator its shortcut, which
-        # handles many at once. A shortcut is not allowed while an upcoming call has a stored outcome.
+        # handles many at once. A shortcut is not allowed while an upcoming call has a known outcome.
         while self._remaining_capacity > 0 and self.successes < self._permits and not self.is_cut_short:
             timer = first_timer(part.watermark)
             if timer is not None:
-                if call.fires_runs and verdicts.are_all_used and operator.fire_run(self, part):
+                if (
+                    call.fires_runs
+                    and skipped.are_all_used
+                    and self._checked is None
+                    and operator.fire_run(self, part)
+                ):
                     continue
                 item = self._fire(part, *timer)
             elif has_next_record():
                 # After a drain, the watermark is FOREVER, and a new record must reach ``_consume``, which
                 # stops the worker.
-                may_run = consumes_runs and verdicts.are_all_used and part.watermark < FOREVER
-                if may_run and operator.consume_run(self, part):
+                may_run = consumes_runs and skipped.are_all_used and part.watermark < FOREVER
+                if may_run and self._checked is None and operator.consume_run(self, part):
                     continue
                 item = self._consume(part, only_input or operator.next_input(self, part))
             else:
@@ -233,9 +237,17 @@ class Step:
             # There is no item if the timer or record is not finished yet, as when other timers must fire
             # first.
             if item is not None:
+                if item.is_dead:
+                    self._count_dead_letter(item)
                 self._current_partition_items.append(item)
                 self._remaining_capacity -= 1
         return False
+
+    def _count_dead_letter(self, item: Item[Record]) -> None:
+        """Count a dead letter that is about to be added, and end the step if the worker must stop."""
+        if not self._failures.may_continue_after(item, has_progressed=self.take_progress()):
+            self.is_cut_short = True
+        self._capacity_without_progress -= 1
 
     # -- for shortcuts ---------------------------------------------------------------------------------------
 
@@ -265,13 +277,10 @@ class Step:
         return columns, start, min(columns.next_irregular(start), start + self.remaining_count)
 
     def add(self, item: Item[Record], successes: int) -> None:
-        """Add an item for which this many calls have succeeded. A successful timer must have an output."""
+        """Add an item for which this many calls have succeeded."""
         self._current_partition_items.append(item)
         self._remaining_capacity -= item.size
         self.successes += successes
-        if item.kind == "timer" and successes:
-            self._timer_successes += successes
-            self._timers_had_outputs = True
 
     def attempt(
         self, function: Callable[[Record], Any], item: Item[Record], convert: Convert = unconverted
@@ -302,7 +311,15 @@ class Step:
             source.next_record_time = source.later_times.pop(source.waiting[0].offset, None)
         at = source.next_record_time
         if at is None:
-            at = source.next_record_time = self.attempt(self.call.time_of, Item(source.waiting[0]))
+            at = source.next_record_time = self._extract_time(source.waiting[0])
+        return at
+
+    def _extract_time(self, record: Record) -> int | Raised:
+        if self._skipped.by_call and self._skipped.lacks_time(record):
+            return Raised(InvalidRecord("the record has no time"))
+        self.is_extracting_time = True
+        at: int | Raised = self.attempt(self.call.time_of, Item(record))
+        self.is_extracting_time = False
         return at
 
     def send_to_late_topic(self, part: PartitionState, item: Item[Record]) -> None:
@@ -343,17 +360,17 @@ class Step:
             # A TimerRecord among the inputs is a dead-lettered window that the user has retried.
             if type(record) is TimerRecord:
                 item.kind = "timer"
-                self._call_timer(part, item)
+                self._call(part, item, item.record.timestamp_ms)
             elif not self._accept_watermarks(part, source, item):
                 # The watermarks come from a second upstream stage. Setting ``fatal_record`` makes the worker
                 # stop with an error at this record.
                 part.fatal_record = record
                 return None
         elif record.key is None and self._has_state:
-            self._dead_letter(
-                item,
-                InvalidRecord("a record needs a key to have state", hint="raftlog.regroup can give it one"),
+            keyless = InvalidRecord(
+                "a record needs a key to have state", hint="raftlog.regroup can give it one"
             )
+            self._fail(item, Raised(keyless))
         elif part.watermark == FOREVER and not source.retried_count:
             # A drain has closed every window, so a new record cannot be processed any more. Retried dead
             # letters are exempt.
@@ -383,7 +400,8 @@ class Step:
         # This runs for every record, so only the rare cases are in helper methods.
         at = self.time_of(source) if self.extracts_time else item.record.timestamp_ms
         if not isinstance(at, int):
-            self._handle_time_failure(part, source, item, at)
+            source.next_record_time = None
+            self._fail(item, at)
             return True
 
         if at == NEVER and self.extracts_time:
@@ -396,7 +414,8 @@ class Step:
             # that end in the future.
             error = self.call.time_error(at, is_regrouped=source.is_regrouped)
             if error is not None:
-                self._dead_letter(item, error)
+                source.next_record_time = None
+                self._fail(item, Raised(error))
                 return True
 
         # An *outlier* is a record whose time is far ahead of those around it. It must not advance the
@@ -436,20 +455,6 @@ class Step:
         part.note_time(source, at, is_far_ahead)
         return True
 
-    def _handle_time_failure(
-        self, part: PartitionState, source: Input, item: Item[Record], failure: Raised
-    ) -> None:
-        """Dead-letter a record whose time could not be extracted, or else pause the step by raising.
-
-        The record becomes a dead letter at once if it was judged bad while the step was paused, or if a later
-        record with valid fields shows that this one is at fault. Otherwise the failure policy decides.
-        """
-        if self._adopt_verdict(part, item) or self._dead_letter_if_later_record_is_valid(part, item, failure):
-            return
-        source.next_record_time = None
-        self.current = item
-        self.pause(failure)
-
     def _note_behind_watermark(
         self, part: PartitionState, source: Input, item: Item[Record], at: int
     ) -> None:
@@ -460,22 +465,6 @@ class Step:
         if self._operator.was_missed(part, source, at):
             self.send_to_late_topic(part, item)
         self._operator.note_behind(part, at, is_late=item.kind == "late")
-
-    def _dead_letter_if_later_record_is_valid(
-        self, part: PartitionState, item: Item[Record], failure: Raised
-    ) -> bool:
-        """Dead-letter a record with an invalid field at once, if a later record in the batch has valid
-        fields.
-
-        Return whether the record was dead-lettered. The failure policy would decide the same, but pausing the
-        batch to ask it costs as much as processing 1,000 records.
-        """
-        columns = self._columns.get(part)
-        is_invalid = item.kind == "record" and isinstance(failure.error, InvalidField)
-        waits_out_outages = self.call.work.waits_out_outages
-        if is_invalid and waits_out_outages and columns and columns.has_valid_after(item.record):
-            self._dead_letter(item, failure.error)
-        return item.is_dead
 
     def _peek_time(self, source: Input, record: Record) -> int | None:
         """Return the event time of a record that is still waiting to be processed, or None if it has no valid
@@ -501,7 +490,7 @@ class Step:
         # Cache None before calling the user's timestamp function. If that function hangs and the call is
         # abandoned, the next attempt then does not hang on the same record again.
         known[record.offset] = None
-        known[record.offset] = self.attempt(self.call.time_of, Item(record))
+        known[record.offset] = self._extract_time(record)
 
     def _accept_watermarks(self, part: PartitionState, source: Input, item: Item[Record]) -> bool:
         """Apply the watermarks in a record from the previous stage. Return False if they show that a second
@@ -512,11 +501,14 @@ class Step:
             try:
                 forwarded = forwarded_in(item.record)
             except msgspec.DecodeError as error:
-                self._dead_letter(item, error)
+                self._fail(
+                    item, Raised(InvalidRecord(f"cannot read the previous stage's watermarks: {error}"))
+                )
                 return True
             if source.clock.has_other_writer(forwarded):
                 return False
             part.follow_forwarded(source, forwarded, item.record.timestamp_ms)
+        self._capacity_without_progress -= 1
         return True
 
     # -- timers ----------------------------------------------------------------------------------------------
@@ -531,11 +523,11 @@ class Step:
             return None
 
         item: Item[Record] = Item(timer, kind="timer")
-        self._call_timer(part, item)
+        self._call(part, item, item.record.timestamp_ms)
 
         if item.is_dead:
             self._add_state_to_dead_letter(part, item, timer)
-            self._apply(part, timer.key or b"", self.call.after_failed_timer(part, timer))
+            self._apply(part, self.call.after_failed_timer(part, timer))
         return item
 
     def _add_state_to_dead_letter(self, part: PartitionState, item: Item[Record], timer: TimerRecord) -> None:
@@ -561,37 +553,42 @@ class Step:
             )
         ]
 
-    def _call_timer(self, part: PartitionState, item: Item[Record]) -> None:
-        successes_before = self.successes
-        self._call(part, item, item.record.timestamp_ms)
-        if self.successes > successes_before:
-            self._timer_successes += 1
-            self._timers_had_outputs |= bool(item.outputs)
-
     # -- calls -----------------------------------------------------------------------------------------------
 
-    def _adopt_verdict(self, part: PartitionState, item: Item[Record]) -> bool:
-        """Make the item a dead letter if its call was judged to be bad, and return whether it was."""
-        known = self._verdicts.take(part, item.record)
-        if known is not None and known.is_dead:
-            item.adopt_verdict(known)
+    def _is_skipped(self, item: Item[Record]) -> bool:
+        """Make the item a dead letter if its call became one during a pause, and return whether it did."""
+        if (earlier := self._skipped.take(item.record)) is not None:
+            item.adopt_dead_letter(earlier)
         return item.is_dead
+
+    def _fail(self, item: Item[Record], failure: Raised) -> None:
+        """Make the item a dead letter if the program says so, and otherwise pause the step by raising."""
+        # A timer's dead letter needs the key's state, which is complete only once the cache is written back.
+        is_timer = item.kind == "timer"
+        if self._is_skipped(item) or (not is_timer and self._failures.skip_at_once(item, failure.error)):
+            return
+        self.current = self._resumable = item
+        self.pause(failure)
+
+    def _take_checked(self, part: PartitionState, item: Item[Record]) -> Effect | None:
+        """Return the effect from :meth:`accept_checked`, if this is its call at the same watermark."""
+        assert self._checked is not None, "the caller has checked that there is an effect"
+        (checked_item, watermark, effect), self._checked = self._checked, None
+        is_same_call = call_id(checked_item.record) == call_id(item.record) and watermark == part.watermark
+        return effect if is_same_call else None
 
     def _call(self, part: PartitionState, item: Item[Record], at: int) -> None:
         """Call the operator for a record or a timer, and apply its *effect*: its outputs and changed entries.
 
-        If the call's outcome was already decided while the step was paused at a failure, use that outcome
-        instead. If the call fails, pause the step, unless the record can be dead-lettered at once.
+        If the call fails, pause the step, unless the record can be dead-lettered at once.
         """
         # This runs for every record and timer, so it is not divided into helper methods.
         call = self.call
-        if not self._verdicts.is_empty and (verdict := self._verdicts.take(part, item.record)) is not None:
-            if verdict.is_dead:
-                item.adopt_verdict(verdict)
-                return
-            effect = verdict.outputs
-            assert isinstance(effect, Effect), "every call with state returns an Effect"
-        else:
+        if self._skipped.by_call and self._is_skipped(item):
+            return
+
+        effect: Any = None if self._checked is None else self._take_checked(part, item)
+        if effect is None:
             self.current = item
             function = self._call_in_partition
             if self.extracts_time:
@@ -600,18 +597,12 @@ class Step:
             if effect is None:  # The call was abandoned, as in ``attempt``.
                 raise _Abandoned
 
-            if self._cache is not None and (error := self._cache.size_error(effect, call.bytes_max)):
-                # Dead-letter the record at once, because each retry would decode the whole large entry and
-                # then fail in the same way.
-                self._dead_letter(item, error)
-                return
-            if type(effect) is Raised:
-                # A record with an invalid field is certainly at fault if a later record has valid fields.
-                if self._dead_letter_if_later_record_is_valid(part, item, effect):
-                    return
-                # This raises, which ends the run and leaves the failure to the failure policy.
-                self.pause(effect)
-            self.successes += effect.ran_user_code
+        if self._cache is not None and (error := self._cache.size_error(effect, call.bytes_max)):
+            effect = Raised(error)
+        if type(effect) is Raised:
+            self._fail(item, effect)
+            return
+        self.successes += effect.ran_user_code
 
         if effect.changes is None:  # The record is late.
             self.send_to_late_topic(part, item)
@@ -627,27 +618,19 @@ class Step:
         else:
             item.outputs = effect
 
-        # While outcomes are stored, ``_apply`` must forget those that depend on this key's state.
-        if self._verdicts.is_empty:
-            for address, entry in effect.changes.items():
-                part.store.put(address, entry)
-        else:
-            self._apply(part, item.record.key or b"", effect.changes)
+        for address, entry in effect.changes.items():
+            part.store.put(address, entry)
 
-    def _apply(self, part: PartitionState, key: bytes, changes: dict[bytes, bytes | None]) -> None:
-        store = part.store
-        if not self._verdicts.is_empty:
-            is_changed = any(store.entries.get(address) != entry for address, entry in changes.items())
-            if is_changed:
-                self._verdicts.note_changed(part, key)
+    @staticmethod
+    def _apply(part: PartitionState, changes: dict[bytes, bytes | None]) -> None:
         for address, entry in changes.items():
-            store.put(address, entry)
+            part.store.put(address, entry)
 
     def _convert_to_new_format(self, part: PartitionState, key: bytes) -> bool:
         """Convert a key's state from format 1, and return whether that was necessary."""
         if KEY_PREFIX + key not in part.store.entries:
             return False
-        self._apply(part, key, self.call.converted(part, key))
+        self._apply(part, self.call.converted(part, key))
         return True
 
     def failed_item(self, part: PartitionState) -> Item[Record]:
@@ -656,8 +639,6 @@ class Step:
         is_retried_dead_letter = any(
             source.retried_count and source.waiting[0] is record for source in part.inputs
         )
-        if is_retried_dead_letter:
-            self.current.was_judged = True
-        elif type(record) is TimerRecord:
+        if type(record) is TimerRecord and not is_retried_dead_letter:
             self.current.record = self.call.with_value(part, record)
         return self.current

@@ -1,7 +1,6 @@
-"""Decides whether a failed call means a bad record, an outage or broken code.
+"""Applies the rule for failed calls (``client/work/failure_rule.py``) to one worker of ``log.process``.
 
-Start with ``failure_policy``, which combines the ``judges``, the ``pacer`` and the ``deadline``. ``evidence``
-says which successes rule out an outage, and ``suspects`` holds the records that are failing.
-``failure_report`` turns the decisions into dead letters, errors and log lines. ``stateful_stage/failures.py``
-applies the policy to keyed state.
+Start with ``failure_policy``, which remembers the failing records and says which call comes next. ``healing``
+replaces a worker whose calls only fail. ``failure_report`` makes the dead letters, errors and log lines.
+``stateful_stage/failures.py`` applies the policy to keyed state.
 """

@@ -1,445 +1,250 @@
-"""Decides what a failed call means, and which call to make next. This module does no I/O and reads no clock.
+"""Remembers the failing records of one worker, and decides which call comes next.
 
-The policy has three parts, and each part's docstring lists its rules. A *judge* (``judges``) says whether a
-record is bad. The *pacer* (``pacer``) says what to call, and when. The *deadline* (``deadline``) ends a run
-with ``until``. This module passes the outcome of each call to them.
+This module does no I/O and reads no clock.
 """
 
 from __future__ import annotations
 
+import heapq
 import math
-from collections.abc import Iterable, KeysView, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import count
 from random import Random
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
-from raftlog.client.work.network_errors import refusal_delay_s
-from raftlog.processing.failures.deadline import Deadline, Ending
-from raftlog.processing.failures.evidence import Failure, History, Success
-from raftlog.processing.failures.judges import CountingJudge, WitnessJudge
-from raftlog.processing.failures.pacer import Next, Pacer
-from raftlog.processing.failures.refusals import RefusedCall
-from raftlog.processing.failures.rules import Rules
-from raftlog.processing.failures.suspects import Suspect, Suspects, Ticket
-from raftlog.processing.item import Item
+from raftlog.client.work.failure_rule import FailureRule, backoff_s
+from raftlog.client.work.failure_streak import DeadLetterLimit, FailureStreak, StreakHistory
+from raftlog.client.work.retry_later import retry_after_s
+from raftlog.client.work.runner import retry_signal
+from raftlog.client.work.work import Work
+from raftlog.processing.item import CallId, Item, call_id
+from raftlog.record.types import Record
+from raftlog.record.worker_status import Frames
 
-FailedItem: TypeAlias = tuple[Item[Any], BaseException, Failure]
+_REMEMBERED_CALLS_MAX: Final = 20_000
+"""The attempts of this many calls are remembered. Another worker may have finished the oldest of them."""
 
 
 @dataclass(slots=True)
-class Ruling:
-    """The consequences of a call's outcome."""
+class FailingCall:
+    """A call that has failed. It outlasts its item, which is lost if the record is read again."""
 
-    bad: list[Suspect] = field(default_factory=list)
-    """The records that become dead letters."""
-    again: list[Item[Any]] = field(default_factory=list)
-    """The records that are called again as if they were new."""
-    stops_at: Suspect | None = None
-    """The record at which the worker stops with an error."""
-    ending: Ending = Ending.NONE
-    """Why the deadline stops the worker. If it does not, the worker stops because of ``failures_max``."""
+    record: Record
+    since: float
+    attempts: int = 0
+    error: BaseException | None = None
+    reason: tuple[str, Frames] = ("", ())
+    """The text and the traceback of ``error``, which itself has lost its frames."""
+    due_at: float = 0.0
+    """When the call is to be repeated."""
+
+
+class FailureHistory(NamedTuple):
+    """What a worker's replacement in another process takes over."""
+
+    streak: StreakHistory = StreakHistory()
+    attempts: tuple[tuple[CallId, int], ...] = ()
 
 
 class FailurePolicy:
     """Follows the outcomes of one worker's calls.
 
     Args:
-        rules: the settings.
-        random: the source of backoff jitter.
+        work: the arguments of ``log.process``.
+        random: the source of the delays' jitter.
     """
 
-    def __init__(self, rules: Rules, random: Random) -> None:
-        suspects = self._suspects = Suspects()
-        self.rules: Final = rules
-        self.failing: Final[KeysView[Item[Any]]] = suspects.by_item.keys()
-        """The records that have failed, and have neither succeeded nor been judged since, oldest first."""
-        self.history: Final = History(has_sink=rules.has_sink, has_windows=rules.has_windows)
-        self.pacer: Final = Pacer(rules, suspects, random, self._next_deadline)
-        self.deadline: Final = Deadline(rules, suspects, self.history, self.pacer)
-        self._witnesses = WitnessJudge(rules, suspects, self.history)
-        self._counter = CountingJudge(rules)
+    def __init__(self, work: Work, random: Random) -> None:
+        config = work.config
+        self.rule: Final = FailureRule(
+            dead_letter_on=config.dead_letter_on, retries=config.retries_max, retry_delay=config.retry_delay
+        )
+        self.streak: Final = FailureStreak(random, has_retries=self.rule.retries is not None)
+        self.limit: Final = DeadLetterLimit(config, work.exhausted_max)
+        self.is_ordered: Final = config.threads == 1 and config.order == "partition"
+        """Whether the worker makes no other call while a record is failing."""
+        self.failing: Final[dict[Item[Any], FailingCall]] = {}
+        """The records that wait for a retry or are being retried, oldest first."""
 
-    @property
-    def counts_retries(self) -> bool:
-        """Whether a record is bad as soon as it has used up its retries."""
-        return self.pacer.counts_retries
+        self.paused_until = 0.0
+        """The time before which the worker makes no call at all."""
+        self.overdue: FailingCall | None = None
+        """The failure that ends a run with ``until``, unless a call that is still running succeeds."""
+        self.is_replaceable = False
+        """Whether the worker can get a new object or process."""
+        self.is_broken = False
+        """Whether the worker must be replaced before its next call."""
 
-    @property
-    def is_failing(self) -> bool:
-        """Whether any record is failing, or the function has raised RetryLater since its last success."""
-        return bool(self.failing) or self._suspects.failing_since is not None
+        self._random = random
+        self._has_end = work.until_end
+        self._calls: dict[CallId, FailingCall] = {}
+        """The calls that have failed, until their records are committed."""
+        self._inherited_attempts: dict[CallId, int] = {}
+        self._retries: list[tuple[float, int, Item[Any]]] = []
+        """A heap of the retries by their due times. It keeps those of records that have been given up."""
+        self._retry_numbers = count()
+        self._pausing_call: FailingCall | None = None
+        """The call that has paused the worker, if its record has gone back to the queue or the source."""
+        self._is_output_rejected = False
+        """Whether the producer has rejected an output since the last commit. Calls then prove nothing."""
+
+    # -- the next call ---------------------------------------------------------------------------------------
 
     @property
     def has_retries(self) -> bool:
-        """Whether any record is to be called again. A refused batch may have lost its only suspect."""
-        return bool(self.failing or self.pacer.refusals.waiting)
+        """Whether any record waits for :meth:`take_retry` to return it."""
+        retries = self._retries
+        while retries and retries[0][2] not in self.failing:
+            heapq.heappop(retries)
+        return bool(retries)
 
     @property
-    def needs_witness(self) -> bool:
-        """Whether only the call of another record can decide about the suspects."""
-        if self.counts_retries or not self.failing:
-            return False
-        return self.pacer.is_probing or all(suspect.needs_witness for suspect in self._suspects)
+    def new_records_at(self) -> float:
+        """The time from which the function may be called for records that have not failed."""
+        if self.is_ordered:
+            return math.inf if self.failing else self.paused_until
+        return max(self.streak.new_calls_at, self.paused_until)
 
-    @property
-    def lacks_witnesses(self) -> bool:
-        """Whether the next step towards the verdict on any suspect is the success of another record."""
-        if self.counts_retries:
-            return False
-        for suspect in self._suspects:
-            lacks_first_witness = suspect.witnessed is None
-            lacks_second_witness = suspect.confirmed is not None
-            # A record that was judged before needs no witness, and neither does a refused call.
-            is_exempt = suspect.item.was_judged or suspect.refused_at is not None
-            if (lacks_first_witness or lacks_second_witness) and not is_exempt:
-                return True
-        return False
+    def wake_at(self, ready_at: float) -> float:
+        """Return when the next call may begin, if new records are ready at the time ``ready_at``."""
+        retry_at = self._retries[0][0] if self.has_retries else math.inf
+        return min(max(retry_at, self.paused_until), max(ready_at, self.new_records_at))
 
-    def waiting_since(self, now: float) -> float | None:
-        """Return since when failures have kept the worker from making progress, or None if they do not."""
-        times = [self._suspects.failing_since, self.pacer.paused_since(now)]
-        if self.rules.is_ordered and self.failing:
-            times.append(self._suspects.oldest.first_failure_ticket.time)
-        return min((since for since in times if since is not None), default=None)
+    def take_retry(self, now: float) -> Item[Any] | None:
+        """Remove and return the record whose retry is due, or None if there is none."""
+        if not self.has_retries or self._retries[0][0] > now:
+            return None
+        _, _, item = heapq.heappop(self._retries)
+        return item
 
-    def ticket(self, now: float) -> Ticket:
-        """Note that a call begins."""
-        return self._suspects.ticket(now)
-
-    def forget(self, items: Iterable[Item[Any]]) -> None:
-        """Drop the suspects among these records, because the worker has given them up."""
-        for item in list(items):
-            self._suspects.by_item.pop(item, None)
-        if not self.failing:
-            self._update_streak(has_progressed=True)
-
-    def drop_retries(self, *, has_running_calls: bool) -> None:
-        """Drop the records that are to be called again, because the worker is stopping."""
-        self.pacer.refusals.waiting.clear()
-        self.forget(
-            suspect.item for suspect in self._suspects if not (suspect.is_running and has_running_calls)
-        )
-
-    def _update_streak(self, *, has_progressed: bool) -> None:
-        # The streak outlasts a success if another part of the user's code is still failing.
-        is_still_failing = self._suspects.recount_streak()
-        if is_still_failing:
-            self.pacer.refund_probe()
-        else:
-            self.pacer.end_streak(has_progressed=has_progressed)
-        if has_progressed:
-            self.deadline.note_progress()
-
-    def _next_deadline(self, after: float) -> float:
-        """Return the first time beyond ``after`` from which a failure has other consequences, or infinity."""
-        if self.rules.retry_delay is not None:
-            return math.inf
-        lone_at = self._witnesses.lone_at
-        deadlines = lone_at(is_network=False), lone_at(is_network=True), self.deadline.due_at
-        return min((deadline for deadline in deadlines if deadline > after), default=math.inf)
-
-    def next_call(self, now: float, running: int, *, has_new: bool) -> Item[Any] | RefusedCall | Next:
-        """Return the record or the refused call to retry now, or whether to call the function for new
-        records.
-
-        Args:
-            running: the number of running calls, without those that seem to hang.
-            has_new: whether new records are ready for a call.
-        """
-        prefers_new = bool(self.failing) and self.deadline.waits_for_more_failures(now)
-        choice = self.pacer.next_call(now, running, has_new=has_new, prefers_new=prefers_new)
-        if not isinstance(choice, Suspect):
-            return choice
-        choice.is_running = True
-        return choice.item
+    def oldest_failing(self) -> FailingCall | None:
+        """Return the call for which the worker has waited longest, or None if it waits for none."""
+        return next(iter(self.failing.values()), self._pausing_call)
 
     # -- outcomes --------------------------------------------------------------------------------------------
 
-    def succeeded(
-        self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
-    ) -> Ruling | None:
-        """Record that the calls for ``items`` have succeeded.
+    def note_success(self, items: Sequence[Item[Any]]) -> None:
+        """Note that calls have succeeded, of which those for ``items`` may have failed before."""
+        if self.failing:
+            for item in items:
+                self.failing.pop(item, None)
+        if not self._is_output_rejected:
+            self.streak.note_success()
+            self._pausing_call = self.overdue = None
+            self.is_broken = False
 
-        Return what to do now with the *suspects*, the records that failed earlier and are not judged yet, or
-        None if there are none. A success in the same user code is a *witness* for a suspect: it shows that
-        the failure was probably not an outage.
-        """
-        suspects = self._suspects
-        success = self._note_success(success, now)
-        if not self.failing:
-            if suspects.failing_since is not None:
-                self._update_streak(has_progressed=True)
-            return None
+    def count_failure(self, item: Item[Any], error: BaseException, now: float) -> FailingCall:
+        """Count a failed attempt, and return what is known about the item's call."""
+        identity = call_id(item.record)
+        call = self._calls.get(identity)
+        if call is None:
+            if len(self._calls) >= _REMEMBERED_CALLS_MAX:
+                del self._calls[next(iter(self._calls))]
+            attempts = self._inherited_attempts.pop(identity, 0)
+            call = self._calls[identity] = FailingCall(item.record, now, attempts)
 
-        ruling = Ruling()
-        recovered = [suspects.by_item.pop(item) for item in items if item in self.failing]
-        if recovered:
-            # Suspects have succeeded after all. Other records may then have to be called again, for example
-            # to keep the order of a key.
-            ruling.again = self._note_recovery(recovered, now)
+        call.attempts = max(call.attempts, item.attempts)
+        if retry_signal(error) is None:
+            call.attempts += 1
+        item.attempts = call.attempts
+        call.error = error
+        return call
 
-        ruling.bad = self._judge_suspects_after_success(items, success, ticket, now)
+    def schedule(self, call: FailingCall, error: BaseException, now: float) -> None:
+        """Choose when a failed call is repeated, and check for how long all calls have failed."""
+        streak = self.streak
+        requested_s = self.rule.requested_delay_s(error, call.attempts)
+        streak.note_failure(error, now, is_new=call.since == now, was_delay_requested=requested_s is not None)
+        give_up_at = streak.give_up_at if self._has_end else math.inf
+        replace_at = streak.replace_at if self.is_replaceable else math.inf
+        if now >= give_up_at:
+            self.overdue = call
+        self.is_broken = now >= replace_at
 
-        has_progressed = bool(ruling.bad) or not suspects or self._can_commit_any(items)
-        self._update_streak(has_progressed=has_progressed)
-        return ruling
-
-    def _note_success(self, success: Success, now: float) -> Success:
-        """Report a success to the history, the deadline and the pacer. Return it as the history has weighed
-        it.
-        """
-        deadline = self.deadline
-        success = self.history.record_success(
-            success, now, is_failing=bool(self.failing or deadline.given_up_on)
-        )
-        deadline.note_success(success)
-        if deadline.given_up_on is None:
-            self._counter.note_success()
-            # The run is not past its deadline, so return from counting retries to waiting for witnesses, if
-            # the settings allow that. A success can end the counting, but never begin it.
-            if self.pacer.counts_retries:
-                self._choose_judge()
-
-        self.pacer.note_success()
-        return success
-
-    def _judge_suspects_after_success(
-        self, items: Sequence[Item[Any]], success: Success, ticket: Ticket, now: float
-    ) -> list[Suspect]:
-        """Note the witness of each suspect that now has one. Remove and return those that are proven bad."""
-        bad = []
-        for suspect in list(self._suspects):
-            # The *streak* is the current series of consecutive failures. If outages are not waited out, every
-            # success ends it, whichever code has run.
-            if not self.rules.waits_out_outages or suspect.has_witness_in(items, success):
-                suspect.is_in_streak = False
-                suspect.failing_since = None
-                if not self.counts_retries and self._note_witness(suspect, ticket, now):
-                    bad.append(self._suspects.by_item.pop(suspect.item))
-        return bad
-
-    def _can_commit_any(self, items: Sequence[Item[Any]]) -> bool:
-        """Return whether any of these results is final, because it is neither a trial's nor may be taken
-        back.
-        """
-        if not items:  # the calls of a step with state
-            return True
-
-        def may_be_taken_back(item: Item[Any]) -> bool:
-            return self.rules.is_ordered and any(suspect.precedes(item) for suspect in self._suspects)
-
-        return any(not (item.is_trial or may_be_taken_back(item)) for item in items)
-
-    def _note_witness(self, suspect: Suspect, ticket: Ticket, now: float) -> bool:
-        """Tell the judge and the pacer that a suspect has a witness, and return whether its record is bad."""
-        was_witnessed = suspect.witnessed is not None
-        is_bad = self._witnesses.note_witness(suspect, ticket, now)
-        if suspect.witnessed is not None and not was_witnessed:
-            self.pacer.note_first_witness(suspect, now)
-        return is_bad
-
-    def _note_recovery(self, recovered: list[Suspect], now: float) -> list[Item[Any]]:
-        """Return the records to call again, now that these suspects have turned out to be good."""
-        first = recovered[0]
-        cleared = [suspect.item for suspect in self.pacer.note_recovery(first, now)]
-        self.forget(cleared)
-        # A record without tries was only refused, which casts no doubt on any verdict.
-        if first.failed_tries:
-            self._witnesses.note_recovery()
-
-        grace = self.pacer.refusals.grace
-        if any(suspect.item is grace.outlasted_by for suspect in recovered):
-            grace.resume()
-
-        again = [item for item in cleared if not item.is_trial]
-        if self.pacer.overtakers:
-            overtaken = [suspect.item for suspect in recovered] + again
-            again += self.pacer.overtakers.take_back(overtaken)
-            again.sort(key=lambda item: item.record.offset)
-        return again
-
-    def is_excused_refusal(self, item: Item[Any], error: BaseException, failure: Failure, now: float) -> bool:
-        """Return whether a failure is a refusal that uses up no attempt. If so, call :meth:`refused`."""
-        if not (self.rules.waits_out_outages and failure.is_network) or refusal_delay_s(error) is None:
-            return False
-        return self.pacer.refusals.excuses(self._suspects.by_item.get(item), now)
-
-    def refused(
-        self,
-        failed: Sequence[FailedItem],
-        ticket: Ticket,
-        now: float,
-        *,
-        batch: Sequence[Item[Any]] = (),
-        is_partial: bool = False,
-    ) -> None:
-        """Record that a call was refused, and hold it for another try.
-
-        Args:
-            failed: the records that were refused.
-            batch: all records of the call if it has raised, so that only the first is in ``failed``.
-            is_partial: whether other records of the call have succeeded. The backoff and the grace period
-                then start again, because a large batch may take minutes to get through a rate limit.
-        """
-        suspects = [self._note_failure(item, error, failure, ticket, now) for item, error, failure in failed]
-        for suspect in suspects:
-            if suspect.refused_at is None or is_partial:
-                suspect.refused_at = now
-                suspect.refusals = 0
-            suspect.is_running = True  # A refused call keeps its thread until it is repeated.
-            suspect.refusals += 1
-            self._suspects.note_failure(suspect, now)
-
-        first = suspects[0]
-        retry_after_s = max(refusal_delay_s(suspect.error) or 0.0 for suspect in suspects)
-        delay_s = max(retry_after_s, self.pacer.backoff_s(first.refusals))
-        items = batch or [suspect.item for suspect in suspects]
-        self.pacer.refusals.hold(items, first, delay_s, now, has_raised=bool(batch))
-
-    def failed(
-        self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
-    ) -> Ruling:
-        """Record that the call for one record has failed, and schedule its retry. Return which records to
-        dead-letter, and whether the worker must stop.
-
-        The failed record is a *suspect*. It normally becomes a dead letter only after a *witness*, the
-        success of another record, has ruled out an outage. There are three exceptions: the record is already
-        known to be bad, the worker counts retries instead of waiting out outages, or the record is *lone*,
-        which means that only a few records are failing and no witness has arrived in time.
-        """
-        suspect = self._note_failure(item, error, failure, ticket, now)
-        self._count_failed_try(suspect, ticket, now)
-        self.pacer.note_cost(failure, ticket, now)
-
-        if self._witnesses.needs_no_witness(item, failure):
-            return self._judge_without_witness(suspect, failure, now)
-
-        self._suspects.note_failure(suspect, now)
-        if failure.is_invalid_field:
-            # An invalid field does not indicate an overloaded service, so other records can be tried at once.
-            self.pacer.skip_first_backoff()
-
-        # In a run with ``until``, the failure may end the run. ``lone_at`` is when the worker stops waiting
-        # for a witness.
-        ending = self.deadline.check(failure, self._witnesses.lone_at(is_network=False), now)
-        if ending not in (Ending.NONE, Ending.UNDECIDED):
-            return self._end(ending, suspect, now)
-
-        self.pacer.schedule_retry(suspect, ticket, now)
-        if self.counts_retries:
-            return self._judge_by_counting(suspect)
-
-        # A retry is *decisive* if it began well after a witness had succeeded, so that an outage cannot
-        # explain its failure. ``confirm`` notes that as evidence against the record.
-        if self.pacer.is_decisive(suspect, ticket, now):
-            self._witnesses.confirm(suspect, now)
-        # Do not judge lone records yet if a new record, here or in another worker, may still provide a
-        # witness.
-        if ending is Ending.UNDECIDED or self.pacer.has_new_records:
-            return Ruling()
-        return self._rule_as_bad(self._witnesses.judge_lone(now))
-
-    def _count_failed_try(self, suspect: Suspect, ticket: Ticket, now: float) -> None:
-        """Note that the suspect's running call, which began with ``ticket``, has failed."""
-        if suspect.refused_at is not None:
-            # A service has refused the record's previous call, which was excused. The wait for a witness
-            # therefore begins only now.
-            suspect.refused_at = None
-            self._suspects.newest_at = now
-        suspect.is_running = False
-        suspect.last_ticket_number = ticket.number
-        suspect.failed_tries += 1
-
-    def _judge_without_witness(self, suspect: Suspect, failure: Failure, now: float) -> Ruling:
-        """Dead-letter or retry a record for which no outage needs to be ruled out."""
-        if failure.is_proven or suspect.item.attempts >= suspect.needed_tries:
-            return self._rule_as_bad([suspect])
-        suspect.due_at = now + self.pacer.backoff_s(suspect.failed_tries)
-        return Ruling()
-
-    def _judge_by_counting(self, suspect: Suspect) -> Ruling:
-        is_bad = self._counter.judge(suspect)
-        if not is_bad:
-            return Ruling()
-        if self._counter.is_function_broken:
-            return Ruling(stops_at=suspect)
-        return self._rule_as_bad([suspect])
-
-    def _note_failure(
-        self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
-    ) -> Suspect:
-        """Return the suspect for a record that has just failed, and create it after the first failure."""
-        suspect = self._suspects.by_item.get(item)
-        if not self._witnesses.needs_no_witness(item, failure):
-            self.deadline.note_failure(failure, now, is_new=suspect is None)
-            self._choose_judge()
-
-        if suspect is None:
-            suspect = self._create_suspect(item, error, failure, ticket, now)
-        suspect.error = error
-        suspect.failure = failure
-        return suspect
-
-    def _choose_judge(self) -> None:
-        self.pacer.counts_retries = self.deadline.given_up_on is not None or not self.rules.waits_out_outages
-
-    def _create_suspect(
-        self, item: Item[Any], error: BaseException, failure: Failure, ticket: Ticket, now: float
-    ) -> Suspect:
-        """Create and register the suspect for a record that has failed for the first time.
-
-        A *suspect* is a failed record that is not judged yet. It must fail ``needed_tries`` times to become a
-        dead letter. After ``quick_tries`` failures, the worker looks for a *witness*, which is another record
-        whose success rules out an outage.
-        """
-        if failure.is_retried:
-            needed_tries = self.rules.retries + 1
-        elif failure.is_invalid_field:
-            # A retry cannot repair a missing or invalid field.
-            needed_tries = 1
+        if requested_s is not None:
+            call.due_at = now + requested_s
         else:
-            needed_tries = 2  # The call is repeated once, only to rule out an outage.
+            # A random delay ends at the next limit, so that the call which decides about it is made on time.
+            random_due_at = now + backoff_s(call.attempts, self.rule.first_delay_s, self._random)
+            limits = [limit for limit in (give_up_at, replace_at) if limit > now]
+            call.due_at = now if self.is_broken else min(random_due_at, *limits, math.inf)
+        if retry_signal(error) is not None:
+            self.paused_until = max(self.paused_until, call.due_at)
 
-        suspect = Suspect(
-            item,
-            error,
-            failure,
-            first_failure_ticket=self.ticket(now),
-            successes=self._counter.successes,
-            quick_tries=needed_tries,
-            needed_tries=needed_tries,
-        )
-        if not self._witnesses.needs_no_witness(item, failure):
-            suspect.quick_tries = self.pacer.quick_tries(suspect, ticket, now)
-            self._witnesses.note_suspect(suspect, now)
-        self._suspects.by_item[item] = suspect
-        return suspect
+    def retry_when_due(self, item: Item[Any], call: FailingCall) -> None:
+        """Have :meth:`take_retry` return an item once its delay is over."""
+        self.failing[item] = call
+        heapq.heappush(self._retries, (call.due_at, next(self._retry_numbers), item))
 
-    def _rule_as_bad(self, bad: list[Suspect]) -> Ruling:
-        self.forget(suspect.item for suspect in bad)
-        return Ruling(bad)
+    def hold(self, item: Item[Any], call: FailingCall) -> None:
+        """Count an item as failing, whose source repeats the call once :meth:`is_due` says so."""
+        self.failing[item] = call
 
-    def _end(self, ending: Ending, suspect: Suspect, now: float) -> Ruling:
-        """Stop the worker, or switch to counting retries if the deadline has given up waiting."""
-        if ending is not Ending.GIVE_UP:
-            stops_at = self._suspects.oldest if ending is Ending.MISSPELT else suspect
-            return Ruling(stops_at=stops_at, ending=ending)
+    def is_due(self, item: Item[Any], now: float) -> bool:
+        """Return whether an item that its source holds may be called now."""
+        return item not in self.failing or now >= self.failing[item].due_at
 
-        self._choose_judge()
-        for other in self._suspects:
-            other.due_at = now
-        return Ruling()  # the verdicts must begin with the oldest suspect, which is due now
+    def pause_for(self, call: FailingCall, *, is_output_rejected: bool = False) -> None:
+        """Make no call until this one is due. Its record is then called as if it were new."""
+        self.paused_until = max(self.paused_until, call.due_at)
+        self._pausing_call = call
+        self._is_output_rejected |= is_output_rejected
 
-    def postponed(self, items: Sequence[Item[Any]], delay_s: float, now: float) -> bool:
-        """Note that the function has raised RetryLater for these records, and pause all calls.
+    def note_failed_batch(self, error: BaseException, now: float) -> None:
+        """Note a failure that belongs to no record yet. The batch's halves obey its ``Retry-After``."""
+        if retry_after_s(error):
+            delay_s = FailureRule().requested_delay_s(error, attempts=1) or 0.0
+            self.paused_until = max(self.paused_until, now + delay_s)
 
-        Return False if a call with ``until`` has waited long enough, and must end.
-        """
+    def note_passed(self, items: Iterable[Item[Any]], now: float) -> None:
+        """Note that the worker has got past records without a successful call, as with dead letters."""
         for item in items:
-            if (suspect := self._suspects.by_item.get(item)) is not None:
-                suspect.is_running = False
-        if self._suspects.failing_since is None:
-            self._suspects.failing_since = now
-        self.deadline.note_failure(Failure(), now, is_new=False)
-        self.pacer.pause(delay_s, now)
-        return now < self.deadline.due_at
+            self.failing.pop(item, None)
+        self.streak.note_dead_letter(now)
+        self._pausing_call = self.overdue = None
+
+    def note_committed(self, items: Iterable[Item[Any]]) -> None:
+        """Forget the attempts of records that are finished."""
+        if self._is_output_rejected:
+            self._is_output_rejected = False
+            self.note_success([])
+        if self._calls:
+            for item in items:
+                self._calls.pop(call_id(item.record), None)
+
+    def forget(self, items: Iterable[Item[Any]], now: float) -> None:
+        """Make no further calls for these items, because the worker has given them up."""
+        if self.oldest_failing() is None:
+            return
+        for item in list(items):
+            self.failing.pop(item, None)
+            if self._pausing_call is not None and self._pausing_call.record is item.record:
+                self._pausing_call = None
+        if self.oldest_failing() is None:
+            self.streak.note_rest(now)
+            self.overdue = None
+
+    def drop_retries(self, now: float) -> None:
+        """Give up the records that wait for a retry, because the worker is stopping."""
+        self.forget([item for _, _, item in self._retries], now)
+        self._retries.clear()
+
+    # -- replacements ----------------------------------------------------------------------------------------
+
+    def note_replaced(self) -> None:
+        """Note that the next call goes to a new object or process."""
+        self.is_broken = False
+        self.streak.note_replaced()
+
+    def history(self, now: float) -> FailureHistory:
+        """Return what a replacement in another process passes to :meth:`resume`."""
+        attempts = self._inherited_attempts
+        if self.rule.retries is not None or self.is_ordered:
+            attempts = attempts | {identity: call.attempts for identity, call in self._calls.items()}
+        return FailureHistory(self.streak.history(now), tuple(attempts.items())[-_REMEMBERED_CALLS_MAX:])
+
+    def resume(self, history: FailureHistory, now: float) -> None:
+        """Continue with the attempts and the clocks of the worker that this one replaces."""
+        self.streak.resume(history.streak, now)
+        self._inherited_attempts = dict(history.attempts)

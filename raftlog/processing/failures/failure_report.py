@@ -11,13 +11,13 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
-from raftlog.client.work.outage_advice import OutageAdvice
-from raftlog.client.work.patience import NETWORK_WAIT_S, OWN_HOSTS_ADVICE, RECONNECT_ADVICE
+from raftlog.client.work.failure_rule import FailureRule
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
+from raftlog.processing.failures.failure_policy import FailingCall
 from raftlog.processing.item import Item, place_of, stored_record
 from raftlog.record.types import Record
-from raftlog.record.worker_status import FRAMES_MAX, PASS_BAD_RECORDS, Frames, RecentCount, WorkerReport
+from raftlog.record.worker_status import FRAMES_MAX, Frames, RecentCount, WorkerReport
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")
@@ -27,10 +27,13 @@ LOGGED_DEAD_LETTERS_MAX: Final = 10
 every record fails, there can be millions.
 """
 WAITING_AFTER_S: Final = 2.0
-"""A worker counts as waiting when all of its calls have failed for this long."""
+"""A worker counts as waiting when one of its calls has been failing for this long."""
 REMINDER_S: Final = 60.0
 """The shortest time between two warnings that a worker is waiting, or that it is stuck."""
 _LOGGED_FRAMES_MAX: Final = 5
+_LOGGED_CLASSES_MAX: Final = 20
+"""The first failure with each exception class is logged at once, for up to this many classes."""
+_MISSPELT_FIELD: Final = "check the spelling of the field"
 
 
 def reason_of(error: BaseException) -> tuple[str, Frames]:
@@ -76,13 +79,12 @@ def warn_of_dead_letters(work: Work, stats: ProcessStats) -> None:
 class FailureReport:
     """Reports the failures of one worker."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, work: Work, rule: FailureRule) -> None:
         self._group = work.group
         self._config = work.config
-        # A worker that does not wait out outages counts retries, and dead-letters a record that has used up
-        # its own.
-        self._counts_retries = not work.waits_out_outages
-        self._advice = OutageAdvice(f"group {work.group}")
+        self._rule = rule
+        self._logged_classes: set[type] = set()
+        self._logged_call: FailingCall | None = None
         self._dead_letter_count = 0
         self._last_error: tuple[str, Frames] | None = None
 
@@ -115,15 +117,15 @@ class FailureReport:
         """Replace the item's outputs with a dead letter, whose headers say why the record failed.
 
         Raises:
-            ProcessingFailed: ``on_error`` is "raise".
+            ProcessingFailed: ``on_error`` is "raise", and ``dead_letter_on`` does not cover the error.
         """
         record = stored_record(item.record)
-        if self._config.on_error == "raise":
+        item.is_error_named = self._rule.names(error)
+        if self._config.on_error == "raise" and not item.is_error_named:
             raise self.stop_error(record, f"at {place_of(record)}: {format_error(error)}") from error
 
         if error.__traceback__ is not None or not item.reason[0]:
             item.reason = reason_of(error)
-        self._advice.note_dead_letter(error, is_counting=self._counts_retries)
 
         topic = self._config.dead_letters or dead_letter_topic_for(record.topic)
         item.value = None
@@ -168,38 +170,49 @@ class FailureReport:
             **details,
         )
 
-    def broken_function_error(self, record: Record, error: BaseException, **details: Any) -> ProcessingFailed:
-        """Build the error that ends a worker after ``failures_max`` consecutive records have failed."""
-        count = self._config.failures_max
-        code = "program" if isinstance(error, InvalidField) else "function"
+    def limit_error(self, last: Item[Any], count: int) -> ProcessingFailed:
+        """Build the error that ends a worker after ``failures_max`` dead letters in a row."""
+        message, _ = last.reason
+        remedy = _MISSPELT_FIELD if message.startswith(InvalidField.__name__) else "fix the cause"
         return self.stop_error(
-            record,
-            f"after {count} consecutive records failed, the last at {place_of(record)}: "
-            + format_error(error),
-            hint=f"fix the {code} and start it again, or raise failures_max if all of these records are bad",
+            last.record,
+            f"after {count} consecutive records became dead letters, the last at {place_of(last.record)}: "
+            + message,
+            hint=f"{remedy}, start it again and retry the dead letters, or raise failures_max if all of "
+            "these records are bad",
             consecutive_failures=count,
-            **details,
+            is_error_named=last.is_error_named,
         )
 
-    def no_success_error(self, record: Record, error: BaseException, why: str) -> ProcessingFailed:
-        """Build the error that ends ``log.process(until=…)`` when the program seems to be broken."""
-        return self.stop_error(
-            record,
-            f"at {place_of(record)}, because {why}: {format_error(error)}",
-            hint="the failed records are not consumed: correct the program and start it again, or pass "
-            "failures_max=1_000_000 once to make dead letters of these records",
+    def overdue_error(self, call: FailingCall, failing_s: float) -> ProcessingFailed:
+        """Build the error that ends a run with ``until`` whose calls have only failed for this long."""
+        assert call.error is not None, "a call is overdue only after a failure"
+        remedy = _MISSPELT_FIELD if isinstance(call.error, InvalidField) else "fix the cause"
+        hint = f"the record is not consumed: {remedy} and start it again"
+        if (argument := self._rule.skip_argument(call.error)) is not None:
+            hint += f", or pass {argument} if the record is bad"
+        error = self.stop_error(
+            call.record,
+            f"at {place_of(call.record)}, because all calls have failed for {failing_s:.0f} s: "
+            + format_error(call.error),
+            hint=hint,
+            outage_s=failing_s,
         )
+        error.__cause__ = call.error
+        return error
 
-    def outage_error(self, record: Record, error: BaseException, count: int) -> ProcessingFailed:
-        """Build the error that ends ``log.process(until=…)`` when a service stays unreachable."""
-        return self.stop_error(
-            record,
-            f"at {place_of(record)}, because the calls for {count} records have failed because of the "
-            f"network, and none has succeeded for {NETWORK_WAIT_S:.0f} s: {format_error(error)}",
-            hint="the failed records are not consumed: start it again when the service is back, or pass "
-            "failures_max=1_000_000 once to make dead letters of them, if their hosts no longer exist",
-            outage_s=NETWORK_WAIT_S,
+    def constructor_error(self, cause: BaseException) -> ProcessingFailed:
+        """Build the error that ends a run with ``until`` whose broken object cannot be replaced."""
+        error = ProcessingFailed(
+            f"log.process of group {self._group} stopped, because all calls have failed, and now the "
+            f"constructor fails: {format_error(cause)}",
+            hint="the failed records are not consumed: fix the cause and start it again",
+            topic=None,
+            partition=None,
+            offset=None,
         )
+        error.__cause__ = cause
+        return error
 
     def invalid_return_error(self, record: Record, returned: BaseException) -> InvalidRecord:
         """Build the error that stops the worker when the function returns an invalid value."""
@@ -222,6 +235,43 @@ class FailureReport:
         self._last_error = reason
         self._last_error_at = now
 
+    def note_failure(self, call: FailingCall, error: BaseException, now: float) -> None:
+        """Note a failed call that will be repeated. Log it, unless a similar one was logged just now."""
+        call.reason = reason_of(error)
+        self.note_error(call.reason, now)
+
+        logged = self._logged_classes
+        is_new_class = type(error) not in logged and len(logged) < _LOGGED_CLASSES_MAX
+        is_first_attempt = call.since == now
+        if not (is_new_class or (is_first_attempt and now >= self._warned_at["waiting"] + REMINDER_S)):
+            return
+        if is_new_class:
+            logged.add(type(error))
+        self._warned_at["waiting"] = now
+        self._logged_call = call
+
+        message, frames = call.reason
+        retries = self._rule.retries
+        log.warning(
+            "group %s: the call for %s has failed, and will be repeated %s.%s The error: %s%s",
+            self._group,
+            place_of(call.record),
+            "until it succeeds" if retries is None else f"as retries={retries} allows",
+            self._advice_for(call),
+            message,
+            _format_frames(frames),
+        )
+
+    def _skip_argument(self, call: FailingCall | None) -> str | None:
+        return None if call is None or call.error is None else self._rule.skip_argument(call.error)
+
+    def _advice_for(self, call: FailingCall | None) -> str:
+        """Return the sentences that say how to get past a failing record, each with a space before it."""
+        if call is None or (argument := self._skip_argument(call)) is None:
+            return ""
+        spelling = f" {_MISSPELT_FIELD.capitalize()}." if isinstance(call.error, InvalidField) else ""
+        return f"{spelling} If the record is bad, pass {argument} to make it a dead letter."
+
     def note_working(self, now: float, *, is_stopping: bool) -> None:
         """Note that the worker is neither waiting nor stuck."""
         if self._activity_began_at is None or self._current_activity.state != "working":
@@ -233,24 +283,18 @@ class FailureReport:
             self._current_activity = WorkerReport()
             self._activity_began_at = now
 
-    def note_waiting(
-        self,
-        record: Record | None,
-        since: float,
-        now: float,
-        *,
-        has_tried_all: bool = False,
-        is_network: bool = False,
-    ) -> None:
+    def note_waiting(self, call: FailingCall | None, since: float, now: float) -> None:
         """Note that every attempt has failed since the time ``since``, and warn if a warning is due.
 
-        ``record`` is None if writing or mirroring fails, and not the user's function. ``has_tried_all`` means
-        that the worker has tried all available records without finding one that succeeds.
+        ``call`` is None if writing or mirroring fails, and not the user's function.
         """
-        place = None if record is None else place_of(record)
-        if not self._enter_state_and_should_warn(
-            WorkerReport("waiting", record=place, has_tried_all=has_tried_all), since, now
-        ):
+        place = None if call is None else place_of(call.record)
+        if call is not None:
+            # The status names this call, so it must also show this call's error.
+            self._last_error = call.reason
+            self._has_warned |= call is self._logged_call
+        activity = WorkerReport("waiting", record=place, skip_argument=self._skip_argument(call))
+        if not self._enter_state_and_should_warn(activity, since, now):
             return
 
         if place is not None:
@@ -261,14 +305,6 @@ class FailureReport:
             failing_work = "writing its results"
 
         waited_s = now - since
-        advice = ""
-        if has_tried_all:
-            advice += f" The records themselves may be bad: in that case, {PASS_BAD_RECORDS}."
-        if is_network:
-            advice += f" {OWN_HOSTS_ADVICE}"
-            if waited_s >= NETWORK_WAIT_S:
-                advice += f" {RECONNECT_ADVICE}"
-
         message, frames = self._last_error or ("", ())
         trace = _format_frames(frames) if waited_s < REMINDER_S else ""  # Reminders do not repeat it.
         log.warning(
@@ -277,7 +313,7 @@ class FailureReport:
             self._group,
             failing_work,
             waited_s,
-            advice,
+            self._advice_for(call),
             message,
             trace,
         )
@@ -325,7 +361,7 @@ class FailureReport:
             skipped_stored=skipped_stored,
             state_entries=state_entries,
             state_bytes=state_bytes,
-            has_tried_all=self._current_activity.has_tried_all,
+            skip_argument=self._current_activity.skip_argument,
             has_scattered_keys=self._has_scattered_keys,
             doubt=self.result_warning(),
         )

@@ -10,9 +10,10 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from raftlog.client.work.failure_streak import EXHAUSTED_FAILURES_MAX
 from raftlog.client.work.work import Work
-from raftlog.config import FAILURES_MAX, ProcessConfig
-from raftlog.errors import ConfigError
+from raftlog.config import ProcessConfig
+from raftlog.errors import ConfigError, WorkerDied
 from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.operator import Operator
@@ -22,6 +23,9 @@ from raftlog.record.pipeline_layout import pipeline_of_stage
 from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")
+
+_BREAKABLE_FAILURES_MAX: Final = 10
+"""The default of ``failures_max`` with ``retries``, for a worker that holds something which can break."""
 
 _RESERVED: Final = frozenset(
     {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms", "auto_commit"}
@@ -58,7 +62,7 @@ def describe_work(
     topics = _checked_sources(source, sink, group, until)
 
     given = ProcessConfig.given_in(settings)
-    config = _config_for(fn, given, is_autoscaled=is_autoscaled)
+    config = _config_for(fn, given)
     _check_function(fn, config)
 
     # The name is the worker's transactional id.
@@ -72,10 +76,8 @@ def describe_work(
         name=name,
         until_end=until is not None,
         drains=until == "drain",
-        waits_out_outages=not _counts_retries(given, config),
-        # Ray actors look for records that kill the process by default. If the user has passed
-        # ``failures_max``, that setting decides instead: a number turns the search on, and None turns it off.
-        finds_crashes=actors is not None and "failures_max" not in given,
+        exhausted_max=_exhausted_max(fn, config, is_autoscaled=is_autoscaled),
+        finds_crashes=_finds_crashes(fn, config, has_actors=actors is not None),
         lateness_ms=None if config.event_time is None else config.event_time.lateness_ms,
         silence_bound=_silence_bound(fn, config),
     )
@@ -112,26 +114,30 @@ def _check_topic_names(sources: Sequence[str], sink: str | None) -> None:
         validate_topic_name(sink)
 
 
-def _counts_retries(given: Mapping[str, Any], config: ProcessConfig) -> bool:
-    """Return whether the worker counts retries, instead of waiting out an outage as it does by default.
-
-    Each of these settings says exactly how many failures the caller accepts.
-    """
-    return (
-        "retries" in given
-        or ("failures_max" in given and config.failures_max is not None)
-        or config.on_error == "raise"
-        or config.semantics == "at-most-once"
-    )
+def _has_costly_calls(fn: object, config: ProcessConfig) -> bool:
+    """Return whether the function is a class, takes batches or runs on several threads, as models do."""
+    return is_callable_class(fn) or config.batch_size is not None or config.threads > 1
 
 
-def _config_for(fn: object, given: Mapping[str, Any], *, is_autoscaled: bool) -> ProcessConfig:
+def _exhausted_max(fn: object, config: ProcessConfig, *, is_autoscaled: bool) -> int | None:
+    """Return the default of ``failures_max`` for records that have used up their retries."""
+    if is_autoscaled or config.is_stateful or _has_costly_calls(fn, config):
+        return _BREAKABLE_FAILURES_MAX
+    # At-most-once has committed a batch before its calls, so a stop would lose the rest of that batch.
+    return None if config.retries is None else EXHAUSTED_FAILURES_MAX
+
+
+def _finds_crashes(fn: object, config: ProcessConfig, *, has_actors: bool) -> bool:
+    """Return whether the workers look for records that kill the process, which costs commits at the start."""
+    if config.semantics == "at-most-once":  # No record is tried after a crash.
+        return False
+    is_asked_for = config.failures_max is not None or issubclass(WorkerDied, config.dead_letter_on)
+    return has_actors or is_asked_for or _has_costly_calls(fn, config)
+
+
+def _config_for(fn: object, given: Mapping[str, Any]) -> ProcessConfig:
     """Return the settings that the user has given, completed by the defaults that depend on ``fn``."""
     settings = given
-    # A worker that is counting retries exits after ``failures_max`` failures in a row. Set a default, so
-    # that a pool can replace a worker that has broken, and the replacement constructs the user's class anew.
-    if (is_autoscaled or is_callable_class(fn)) and "failures_max" not in given:
-        settings = {**settings, "failures_max": FAILURES_MAX}
     if isinstance(fn, Window | Operator):
         settings = _with_operator_state(settings, fn)
     config = ProcessConfig(**settings)

@@ -21,13 +21,12 @@ from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Work
-from raftlog.errors import RaftlogError
+from raftlog.errors import ProcessingFailed, RaftlogError, WorkerDied
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.failures.pacer import PROBES_MAX
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.item import Item
-from raftlog.processing.source_protocol import POLL_S, WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
-from raftlog.processing.sources.crash_counts import CrashCounts, WorkerDied
+from raftlog.processing.source_protocol import POLL_S, RejectedOutput
+from raftlog.processing.sources.crash_counts import CrashCounts
 from raftlog.processing.stored_state.layout import is_watermark
 from raftlog.processing.transaction_budget import TransactionBudget
 from raftlog.record.types import Record, TopicPartition
@@ -109,10 +108,7 @@ class PartitionSource:
         await stack.enter_async_context(self._consumer)
         stack.push_async_exit(self._close)
 
-        # Count attempts, to find records that kill the process. With at-most-once, no record is tried after a
-        # crash.
-        finds_crashes = work.finds_crashes or self._config.failures_max is not None
-        if finds_crashes and self._config.semantics != "at-most-once":
+        if work.finds_crashes:
             self._crash_counts = CrashCounts(self._consumer, work)
 
         if work.until_end:
@@ -182,45 +178,30 @@ class PartitionSource:
         blocked_count = sum(len(self._pending.get(place, ())) for place in self._paused_behind_slow_call)
         return self._config.batch_records - self._pending_count + blocked_count
 
-    def _room_for_witnesses(self) -> int:
-        """Return how many records to poll beyond ``batch_records``, to find one that succeeds."""
-        if (
-            self._awaiting_attempt_count
-            or self._pending_count >= self._config.batch_records + WITNESS_RECORDS_MAX
-        ):
-            return 0
-        size = sum(len(item.record.value or b"") for items in self._pending.values() for item in items)
-        is_full = size >= WITNESS_BYTES_MAX and self._pending_count > self._config.batch_records + PROBES_MAX
-        return 0 if is_full else max(PROBES_MAX, self._config.batch_size or 1)
-
     def _pause_or_resume_slow_partitions(self) -> None:
         """Pause a partition whose finished records fill the room behind a slow call while threads are idle,
         and resume those whose slow calls have ended.
         """
         now = asyncio.get_running_loop().time()
-        wants_witnesses = self._calls.wants_witnesses
         if self._paused_behind_slow_call:
-            self._resume_unblocked(wants_witnesses=wants_witnesses)
+            self._resume_unblocked()
 
         if (
             self._last_collected_partitions
             or self._room() > 0
             or not self._calls.is_starved
-            or wants_witnesses
             or self._awaiting_attempt_count
         ):
             self._had_room_at = now
         elif now - self._had_room_at >= POLL_S:
             self._pause_most_blocked()
 
-    def _resume_unblocked(self, *, wants_witnesses: bool) -> None:
-        """Resume the paused partitions whose slow calls have ended, or all of them if witnesses are
-        wanted.
-        """
+    def _resume_unblocked(self) -> None:
+        """Resume the paused partitions whose slow calls have ended."""
         resumed = [
             place
             for place in self._paused_behind_slow_call
-            if place in self._last_collected_partitions or place not in self._pending or wants_witnesses
+            if place in self._last_collected_partitions or place not in self._pending
         ]
         if resumed:
             self._paused_behind_slow_call.difference_update(resumed)
@@ -254,12 +235,7 @@ class PartitionSource:
             self._budget.begin()
         # Pause the partitions that are stuck behind a slow call, so that their records leave room for others.
         self._pause_or_resume_slow_partitions()
-        room = self._room()
-        # Records are failing. Poll beyond the batch size to find a *witness*, a record whose success rules
-        # out an outage.
-        if room <= 0 and self._calls.wants_witnesses:
-            room = self._room_for_witnesses()
-        records = await self._reader.poll(0 if is_stopping else room)
+        records = await self._reader.poll(0 if is_stopping else self._room())
         items = self._add_pending(records)
         # Call the ``on_step`` hook, unless ``collect`` is going to, for a batch that was polled during the
         # last commit.
@@ -363,11 +339,7 @@ class PartitionSource:
             held.clear()
 
         calls.submit(await self._take_held_up_to_suspect(counts))
-        if held and calls.wants_witnesses and calls.policy.needs_witness:
-            # Failing records need another record's success to rule out an outage, so submit one without
-            # counting it. If it kills the worker, the crash is counted for a record that is failing anyway.
-            calls.submit([held.popleft()], may_wait=False)
-        # A worker that is waiting out an outage makes no progress. Undo its counts, so that its records are
+        # A worker that waits for a failed call makes no progress. Undo its counts, so that its records are
         # not blamed if it is killed.
         if calls.is_waiting:
             await counts.undo_attempts()
@@ -400,8 +372,8 @@ class PartitionSource:
     async def _submit_alone(self, counts: CrashCounts, place: TopicPartition) -> None:
         """Submit the next records of a partition in which workers keep dying, with no other call beside them.
 
-        They run in small groups until one group crashes, and then one at a time. A record that has killed
-        more than ``retries`` workers becomes a dead letter.
+        They run in small groups until one group crashes, and then one at a time. Each crash then counts as a
+        failed call of its record.
         """
         held = self._awaiting_attempt_count
         offset = self._awaiting_attempt_count[0].record.offset
@@ -411,15 +383,35 @@ class PartitionSource:
             size = len(list(group))
             await counts.count_group(place, offset, size)
         else:
-            crashes = await counts.count_record(place, offset)
-            if crashes > self._config.retries:
-                self._running_alone = [held.popleft()]
-                died = WorkerDied(f"{crashes} workers died while they processed this record")
-                self._calls.report.make_dead_letter(self._running_alone[0], died, crashes)
+            if not self._may_call_after_crashes(held[0], counts.crashes_at(place, offset)):
                 return
+            await counts.count_record(place, offset)
 
         self._running_alone = [held.popleft() for _ in range(size)]
-        self._calls.submit(self._running_alone, may_wait=False)
+        first = self._running_alone[0]
+        if not first.is_dead:
+            self._calls.submit(self._running_alone, may_wait=False)
+        elif (limit_error := self._calls.outcomes.count_dead_letter(first)) is not None:
+            self._calls.error = self._calls.error or limit_error
+
+    def _may_call_after_crashes(self, item: Item[Record], crashes: int) -> bool:
+        """Count the deaths of workers as a record's failures, and return whether its delay is over.
+
+        The worker's log and status name the record during the delay. It may also become a dead letter.
+        """
+        calls = self._calls
+        now = asyncio.get_running_loop().time()
+        if crashes > item.attempts:
+            item.attempts = crashes - 1
+            died = WorkerDied(f"{crashes} workers died while they processed this record")
+            try:
+                calls.hold_failed(item, died)
+            except ProcessingFailed as error:  # ``on_error`` is "raise".
+                calls.error = calls.error or error
+        if calls.error is not None or not calls.policy.is_due(item, now):
+            return False
+        calls.policy.failing.pop(item, None)
+        return True
 
     def collect(self) -> list[Item[Record]] | None:
         """Remove and return the finished prefix of each partition, for the next commit.
@@ -459,7 +451,7 @@ class PartitionSource:
     def _extend_transaction(self) -> bool:
         """Take further records for the same transaction if possible. Return whether the commit must wait."""
         calls = self._calls
-        if not self._may_defer or calls.is_winding_down or calls.wants_witnesses:
+        if not self._may_defer or calls.is_winding_down or calls.policy.oldest_failing() is not None:
             return False
         looks_for_crash = bool(self._awaiting_attempt_count or self._running_alone)
         if looks_for_crash or not self._budget.has_room() or self._may_repeat_crash(self._deferred):

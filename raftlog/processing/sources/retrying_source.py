@@ -48,9 +48,8 @@ class _RetryQueue:
         # the worker needs no order.
         config = QueueConfig(
             group=work.group,
-            # Allow at least one retry, because a lost worker may not have called the function for every task
-            # that it held.
-            retries=max(work.config.retries, 1),
+            retries=work.task_retries,
+            dead_letter_on=work.config.dead_letter_on,
             dead_letters=work.config.dead_letters or dead_letter_topic_for(source),
             order="none" if work.config.order == "none" else "key",
             # With order="partition", the worker's own source is not a queue, so it has no task results.
@@ -212,16 +211,16 @@ class RetryingSource:
     def _must_pause_source(self) -> bool:
         """Return whether the source must take no records while retries are held."""
         calls = self._calls
-        # The source's failing records need witnesses, and a hung call must not stop all partitions.
-        needs_witnesses = self._submitted_at is None and bool(calls.policy.failing)
-        return not needs_witnesses and calls.running.oldest_stuck_call is None
+        # Neither a failing nor a hung call must stop all records of a worker that has no order.
+        is_failing = not calls.policy.is_ordered and calls.is_waiting
+        return not is_failing and calls.running.oldest_stuck_call is None
 
     def _hold(self, queue: _RetryQueue, tasks: list[Task]) -> None:
         """Keep retries until the records that the source has already submitted are finished."""
         records = [retried_record(task, queue.source) for task in tasks]
         if self._config.order != "partition":
             records = list(map(detached_task, records))
-        items = [Item(record, was_judged=True) for record in records]
+        items = list(map(Item, records))
         self._unfinished_retries = dict(zip(items, tasks, strict=True))
         self._calls.changed.set()
         self._queue = queue
@@ -309,8 +308,9 @@ class RetryingSource:
 
         if self._submitted_at is None:
             # The retries wait until the paused source has finished all its records. Then ``take`` submits
-            # them.
-            self._is_drained = self._is_paused and done is None and self._calls.is_idle
+            # them. Without an order, they do not wait for records that keep failing.
+            skips_waiting = not self._calls.policy.is_ordered and self._calls.is_waiting
+            self._is_drained = skips_waiting or (self._is_paused and done is None and self._calls.is_idle)
             if self._is_drained:
                 self._calls.changed.set()
         elif done is None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any, Final
@@ -27,22 +27,18 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.source import MirrorSource
-from raftlog.processing.source_protocol import POLL_S, WITNESS_RECORDS_MAX, RejectedOutput, Source
+from raftlog.processing.source_protocol import POLL_S, RejectedOutput, Source
 from raftlog.processing.sources.partition_source import PartitionSource
 from raftlog.processing.sources.retrying_source import RetryingSource
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.processing.sources.task_results import send_task_results
-from raftlog.processing.trials import Trials
-from raftlog.queues.browsing import read_from
 from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskChunk, TaskReceiver
-from raftlog.queues.task import Task, detached_task
+from raftlog.queues.task import Task
 from raftlog.queues.worker import STUCK_CHECK_INTERVAL_S
-from raftlog.record.types import Record
 
-_FAILING_TASKS_MAX: Final = 500
-_PEEK_AFTER_S: Final = 0.02
-"""How long a worker waits for the queue to deliver a witness before it tries a record that is withheld."""
+_FAILING_TASKS_MAX: Final = 10_000
+"""A worker that holds this many failing tasks takes no further ones."""
 
 
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
@@ -55,20 +51,6 @@ def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:
     source_type = PartitionSource if work.config.order == "partition" else TaskSource
     source = source_type(cluster, work, calls)
     return RetryingSource(cluster, work, calls, source)
-
-
-def _trial_of(record: Record) -> tuple[Hashable, Item[Task]]:
-    """Return the identity of a record, and a trial whose task belongs to no worker."""
-    return (record.partition, record.offset), Item(detached_task(record))
-
-
-def _records_behind(records: list[Record], offset_by_key: Mapping[Any, int]) -> list[Record]:
-    """Return the records that have one of these keys, and come after that key's offset."""
-    return [
-        record
-        for record in records
-        if record.key in offset_by_key and record.offset > offset_by_key[record.key]
-    ]
 
 
 class TaskSource:
@@ -92,14 +74,6 @@ class TaskSource:
         self._receiver: TaskReceiver
         self._ends: dict[int, int] = {}
         """The end offset of each partition when the source was opened."""
-        self._received_at = 0.0
-
-        # A *trial* calls the function for a record that the queue still withholds, only to rule out an
-        # outage.
-        self._trials = Trials(calls)
-        self._read_for_trials_up_to: dict[int, int] = {}
-        """How far each partition has been read for trials."""
-        self._next_trial_read_at = 0.0
 
     async def open(self, stack: AsyncExitStack) -> None:
         """Open the queue, and register its cleanup on ``stack``."""
@@ -138,22 +112,12 @@ class TaskSource:
         if is_stopping:
             return
 
-        await self._submit_held_task_or_trials()
+        if self._waiting_to_run_alone and not self._active_items():
+            self._submit([self._waiting_to_run_alone.popleft()], may_wait=False)
 
         room = self._room()
         if room > 0 and await queue.worker_within(POLL_S) is not None:
             self._request_tasks(room)
-
-    async def _submit_held_task_or_trials(self) -> None:
-        """Submit a held task if it may run now, or else look for a witness among the withheld records."""
-        calls = self._calls
-        # A *witness* is a record whose success shows that other records' failures are not an outage. The held
-        # tasks may have killed a worker, so each runs alone unless a witness is needed.
-        needs_witness = calls.wants_witnesses and calls.policy.needs_witness
-        if self._waiting_to_run_alone and (needs_witness or not self._pending):
-            self._submit([self._waiting_to_run_alone.popleft()], may_wait=False)
-        elif needs_witness and self._config.order == "key":
-            await self._try_withheld_records()
 
     def _request_tasks(self, room: int) -> None:
         """Ask the queue for the next chunk of tasks, whose arrival wakes the loop."""
@@ -172,62 +136,25 @@ class TaskSource:
     def _room(self) -> int:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
         config = self._config
-        if (
-            self._calls.wants_witnesses
-            and not self._waiting_to_run_alone
-            and len(self._pending) < self._failing_tasks_max
-        ):
-            # Asking ends the previous chunk, whose last task may be just about to start.
-            is_starting = any(item.needs_permit for item in self._pending)
-            return 0 if is_starting else config.batch_size or config.threads
+        policy = self._calls.policy
+        # While all calls fail, the tasks are better left to workers that may be healthy.
+        is_backing_off = asyncio.get_running_loop().time() < policy.new_records_at
+        if is_backing_off or len(policy.failing) >= _FAILING_TASKS_MAX:
+            return 0
+
+        active = self._active_items()
         if self._calls.is_sequential:
-            return int(not self._pending)
-        if self._waiting_to_run_alone or any(item.record.failed for item in self._pending):
+            return int(not active)
+        if self._waiting_to_run_alone or any(item.record.failed for item in active):
             return 0
         # Hold enough tasks for the running calls and for the next ones.
         tasks_per_round = (config.batch_size or 1) * config.threads
-        return min(config.batch_records, 2 * tasks_per_round) - len(self._pending)
+        return min(config.batch_records, 2 * tasks_per_round) - len(active)
 
-    @property
-    def _failing_tasks_max(self) -> int:
-        """The number of tasks that a failing worker may withhold from others, which may be healthy."""
-        return self._config.batch_records + _FAILING_TASKS_MAX
-
-    async def _try_withheld_records(self) -> None:
-        """Try the later records of the failing keys, if the queue has no other task.
-
-        A success among them rules out an outage. These calls are *trials*, whose results are discarded.
-
-        The queue withholds those records until the failing ones are finished, so no worker has processed
-        them, and they will be delivered for real afterwards.
-        """
-        now = asyncio.get_running_loop().time()
-        if (
-            now < max(self._received_at + _PEEK_AFTER_S, self._next_trial_read_at)
-            or not self._trials.are_wanted
-        ):
-            return
-        # ``_read_for_trials_up_to`` has how far each partition has been read for trials. A new series of
-        # trials starts over.
-        if not self._trials.current:
-            self._read_for_trials_up_to.clear()
-        failing = [item.record for item in self._pending if item in self._calls.policy.failing]
-
-        for index, failing_offsets in _offsets_by_partition_and_key(failing).items():
-            first_failing = min(failing_offsets.values())
-
-            start = self._read_for_trials_up_to.get(index, first_failing + 1)
-            records, end = await read_from(self._cluster, self._view.partitions[index], start)
-            later = _records_behind(records, failing_offsets)
-            if self._calls.wants_witnesses and self._trials.submit(map(_trial_of, later)):
-                return
-
-            self._read_for_trials_up_to[index] = end
-            if start < end < first_failing + WITNESS_RECORDS_MAX:
-                # There is more to read within the limit, so wake the loop to continue at once.
-                self._calls.changed.set()
-                return
-        self._next_trial_read_at = now + POLL_S
+    def _active_items(self) -> list[Item[Task]]:
+        """Return the pending tasks that are not failing."""
+        failing = self._calls.policy.failing
+        return [item for item in self._pending if item not in failing] if failing else self._pending
 
     async def _receive(self) -> None:
         """Submit the chunk of tasks that has arrived, or raise the error that has arrived instead."""
@@ -245,17 +172,14 @@ class TaskSource:
         if not items:
             return
 
-        self._received_at = receiver.chunk_began_at
         if self._config.semantics == "at-most-once":
             # In this mode, the tasks are finished before their calls.
             for task in chunk:
                 task.done()
             await self._queue.flush()
-        elif calls.is_sequential and not (calls.policy.failing or self._trials.verdicts()):
+        elif calls.is_sequential:
             # The calls run one after another, so each claims its task only when it begins. If one is slow,
-            # the tasks behind it can still go to other workers. This requires a call for each task in turn,
-            # which is not certain while records are failing, or if a *trial* (an earlier test call) has
-            # already found a record bad.
+            # the tasks behind it can still go to other workers.
             self._claim_before_each_call(chunk, items)
         else:
             # Count the whole chunk as started, so that the worker takes none of its tasks back.
@@ -286,11 +210,7 @@ class TaskSource:
 
     def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
         self._pending += items
-        if verdicts := self._trials.verdicts():
-            for item in items:
-                if (trial := verdicts.pop((item.record.partition, item.record.offset), None)) is not None:
-                    item.adopt_verdict(trial)
-        self._calls.submit([item for item in items if not item.is_done], may_wait=may_wait)
+        self._calls.submit(items, may_wait=may_wait)
 
     def take_ahead(self) -> None:
         """Do nothing, because tasks that are taken early would be withheld from idle workers."""
@@ -352,12 +272,3 @@ class TaskSource:
             if unfinished_count and partition.start < ends.get(partition.partition, 0):
                 return False
         return len(described.partitions) >= len(ends)
-
-
-def _offsets_by_partition_and_key(tasks: list[Task]) -> dict[int, dict[bytes, int]]:
-    """Return the offsets of those tasks that have a key, with the partitions in ascending order."""
-    offsets: dict[int, dict[bytes, int]] = {}
-    for task in tasks:
-        if task.key:
-            offsets.setdefault(task.partition, {})[task.key] = task.offset
-    return dict(sorted(offsets.items()))

@@ -1,166 +1,114 @@
-"""Decides whether a failed call of a stateful function is retried or dead-lettered.
+"""Applies the failure policy to the steps of a worker with state.
 
-The call's batch is paused until that is decided.
-
-The failed call is retried on the current state. To rule out an outage, later records and timers are tried on
-a scratch copy of the state (``rehearsal``), and their outputs and state changes are discarded.
+A step pauses at a call that fails, before the call's record is consumed or its timer is removed. A later run
+of a step therefore repeats the call, on the state that the earlier calls have left.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any, Final
+import asyncio
+from typing import Final
 
-from msgspec import UNSET
-
-from raftlog.client.work.dead_letters import TIMER_OFFSET
+from raftlog.client.work.runner import Raised
+from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.calling.output_check import Inconclusive
-from raftlog.processing.engine.call import StateCall
-from raftlog.processing.engine.operator import Effect
-from raftlog.processing.engine.rehearsal import Rehearsal
-from raftlog.processing.engine.verdicts import Verdicts, call_id
+from raftlog.processing.calling.output_check import FailedResult
+from raftlog.processing.engine.skipped_calls import SkippedCalls
+from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.failures.evidence import Code, Success
-from raftlog.processing.item import Item
-from raftlog.processing.trials import Trials
+from raftlog.processing.item import Item, call_id
 from raftlog.record.types import Record
-from raftlog.stateful import NEVER
-
-
-def _success_of(items: list[Item[Any]], effects: list[Any]) -> Success:
-    """Summarize successful calls of a stateful function for the failure policy.
-
-    The summary says which parts of the user's code ran, and which of those parts produced outputs.
-    """
-    ran: set[Code] = set()
-    with_outputs: set[Code] = set()
-    for item, effect in zip(items, effects, strict=True):
-        code: Code = "timer" if item.kind == "timer" else "function"
-        if code == "function":
-            ran.add("timestamp")
-        if effect.ran_user_code:
-            ran.add(code)
-        # Note whether the user's deserializer has run. It runs for every input record that has a value and is
-        # not late. For a late record, ``effect.changes`` is None.
-        if code == "function" and item.record.value is not None and effect.changes is not None:
-            ran.add("deserializer")
-        if effect or effect.value is not None:
-            with_outputs.add(code)
-    return Success(tuple(ran), tuple(with_outputs), len(items))
 
 
 class StateFailures:
-    """The failed call of one worker with state.
+    """The failed call of one worker with state. It is the :class:`~.step.FailureHandler` of its steps."""
 
-    Args:
-        calls: retries the call, and makes the trials.
-        call: calls the operator.
-        parts: the partitions that the worker owns, by index.
-    """
-
-    def __init__(self, calls: Calls, call: StateCall, parts: Mapping[int, PartitionState]) -> None:
-        self.verdicts: Final = Verdicts()
-        self._config = call.work.config
+    def __init__(self, calls: Calls) -> None:
+        self.skipped: Final = SkippedCalls()
         self._calls = calls
-        self._call = call
-        self._parts = parts
-        self._trials = Trials(calls)
+        self._policy = calls.policy
         self._failed: Item[Record] | None = None
-        self._rehearsal: Rehearsal | None = None
-        calls.replacement_function = self._try, call.checked
-        calls.outcomes.success_of = _success_of
-        if self._config.event_time is not None:
-            calls.policy.history.has_had_valid_record = self._has_had_valid_record
+        self._has_skipped_in_run = False
+        self._limit_error: ProcessingFailed | None = None
 
-    def _has_had_valid_record(self, topic: str) -> bool:
-        # If a partition has stored an event time for the topic, some record must have had valid fields. That
-        # proves nothing if an earlier version of the program stored the time, because it may have read other
-        # fields. After a change of version (``saved.former`` is set), require a success of the current
-        # version too.
-        return any(
-            part.input_of(topic).clock.newest > NEVER
-            and not part.is_converted_in_memory
-            and (part.has_succeeded or part.saved.former is UNSET)
-            for part in self._parts.values()
-        )
+    @property
+    def failing_partition(self) -> int | None:
+        """The partition whose call is to be repeated, or None if there is none."""
+        return None if self._failed is None else self._failed.record.partition
 
-    def begin(self, item: Item[Record]) -> None:
-        """Note that a step has paused at this call, which is then passed to the failure policy."""
-        self._failed = item
-        # This record may have failed before, in a trial call on a scratch copy of the state. If that trial
-        # showed that the record is bad, there is no need to rule out an outage a second time.
-        if (trial := self._trials.take_verdict(call_id(item.record))) is not None:
-            item.was_judged = True
-            item.attempts = trial.attempts
-
-    def is_undecided(self) -> bool:
-        """Return whether the outcome of the failed call is still unknown. Otherwise the step may continue."""
-        failed = self._failed
-        if failed is None:
-            return False
-        if not (failed.is_done or failed.is_discarded) or self._calls.running:
-            return True
-
-        self._failed = self._rehearsal = None
-        # ``verdicts()`` is called only for its side effect: it ends the trial calls, in which later records
-        # were tried on a scratch copy of the state.
-        self._trials.verdicts()
-        if not failed.is_discarded and (part := self._parts.get(failed.record.partition)) is not None:
-            self.verdicts.add_provisional(part, failed)
-        return False
+    def is_waiting(self) -> bool:
+        """Return whether the delay after a failed call is not over yet."""
+        now = asyncio.get_running_loop().time()
+        is_due = self._failed is None or self._policy.is_due(self._failed, now)
+        return not is_due or now < self._policy.paused_until
 
     def give_up(self, partition: int | None = None) -> None:
         """Forget what concerns a partition that was revoked. Without one, prepare for a rollback."""
-        if self._failed is not None:
-            self._calls.discard([self._failed])  # its trials may concern any partition
+        if self._failed is not None and partition in (None, self.failing_partition):
+            self._calls.discard([self._failed])
+            self._failed = None
         if partition is None:
-            self.verdicts.note_rollback()
+            self.skipped.note_rollback()
         else:
-            self.verdicts.note_revoked(partition)
+            self.skipped.note_revoked(partition)
 
-    # -- trials ----------------------------------------------------------------------------------------------
+    # -- on the function's thread, which has the policy to itself during a run -------------------------------
 
-    def lacks_trials(self, now_ms: int) -> bool:
-        """Try a later record on a scratch copy of the state, if the failure policy needs that to rule out an
-        outage.
+    def skip_at_once(self, item: Item[Record], error: BaseException) -> bool:
+        """Make a record a dead letter if ``dead_letter_on`` covers its error, and return whether it does.
 
-        Return True if there is no record to try, so that more records must be polled first.
+        Pausing the step for that would cost as much as processing 1,000 records.
         """
-        if self._failed is None or not self._trials.are_wanted:
+        cause = error.error if isinstance(error, FailedResult) else error
+        if not self._policy.rule.names(cause):
             return False
-        if self._rehearsal is None or not self._trials.current:
-            self._rehearsal = Rehearsal(self._call, self._parts, self._failed.record)
-        if self._rehearsal.is_busy:
-            return False
+        self._calls.report.make_dead_letter(item, cause, attempts=1)
+        return True
 
-        if (trial := self._rehearsal.next_trial(now_ms)) is not None:
-            self._trials.submit(iter([(call_id(trial.record), trial)]))
-        return trial is None
+    def may_continue_after(self, dead_letter: Item[Record], *, has_progressed: bool) -> bool:
+        """Count a dead letter that a step has reached, and return whether ``failures_max`` allows more."""
+        self._has_skipped_in_run = True
+        if has_progressed:
+            self._policy.limit.reset()
+        self._limit_error = self._calls.outcomes.count_dead_letter(dead_letter)
+        return self._limit_error is None
 
-    def _try(self, record: Record) -> Effect:
-        """Call the operator for a retry or a trial, without applying its effect. This runs on the function's
-        thread.
+    # -- on the event loop -----------------------------------------------------------------------------------
 
-        A *trial* calls a later record to rule out an outage. Raise Inconclusive if the call can show neither
-        success nor failure, for example because its partition was revoked.
+    def conclude_run(self, step: Step, part: PartitionState | None, failure: Raised | None) -> None:
+        """Pass the outcome of a step's run to the failure policy.
+
+        Args:
+            part: the partition of the failed call, or None if there is none or it has been revoked.
+
+        Raises:
+            ProcessingFailed: the worker must stop.
         """
-        call = self._call
-        at = record.timestamp_ms
-        # A trial runs on its scratch copy of the partition, and a retry of the failed call on the real one.
-        scene = None if self._rehearsal is None else self._rehearsal.scene_of(record)
-        part = self._parts.get(record.partition) if scene is None else scene.part
-        if part is None:
-            raise Inconclusive
+        calls = self._calls
+        policy = self._policy
+        now = asyncio.get_running_loop().time()
+        previous = self._failed
+        failed = self._failed = None if part is None or failure is None else step.failed_item(part)
+        if previous is not None:
+            policy.failing.pop(previous, None)
+            calls.stats.retries += 1
 
-        if record.offset != TIMER_OFFSET and self._config.event_time is not None:
-            at = call.time_of(record)
-            # A record with an invalid event time is dead-lettered without a call, so it can prove nothing.
-            if call.time_error(at, is_regrouped=record.topic in call.work.regrouped) is not None:
-                raise Inconclusive
-            # If the trial succeeds, this time advances the scratch watermark, so that timers can be tried
-            # too.
-            if scene is not None:
-                scene.event_time = at
+        # Timers may fire before each attempt, and must not hide that the worker never gets past the record.
+        is_repeated = bool(previous and failed and call_id(previous.record) == call_id(failed.record))
+        if self._has_skipped_in_run and not is_repeated:
+            policy.note_passed([], now)
+        self._has_skipped_in_run = False
+        if step.successes and not is_repeated:
+            policy.note_success([])
+        elif previous is not None and not is_repeated:  # The call has succeeded without running user code.
+            policy.note_passed([], now)
+        if step.take_progress():
+            policy.limit.reset()
 
-        return call.call(part, record, at)
+        if self._limit_error is not None:
+            raise self._limit_error
+        if failed is not None and failure is not None:
+            calls.hold_failed(failed, failure.error)
+            if failed.is_dead:
+                self.skipped.add(failed, lacks_time=step.is_extracting_time)
+                self._failed = None

@@ -321,15 +321,11 @@ class OwnedPartitions:
         else:
             self._reader.skip_tombstones(missed)
 
-    async def poll(self, *, reads_ahead: bool = False) -> None:
-        """Poll the inputs that need more records, or with ``reads_ahead`` all inputs."""
-        # Apply finished rebuilds of a join's table. This changes the state, so it is allowed only between
-        # batches. ``reads_ahead`` means that a batch is still being processed.
-        if not reads_ahead:
-            self._rebuilds.apply_finished()
-            self._peers.align(self._cluster.runtime.wall_ms())
-
-        self._pause_and_resume(reads_ahead=reads_ahead)
+    async def poll(self) -> None:
+        """Poll the inputs that need more records. This may change the state, so no step may be running."""
+        self._rebuilds.apply_finished()
+        self._peers.align(self._cluster.runtime.wall_ms())
+        self._pause_and_resume()
 
         records = await self._reader.poll(self._work.config.batch_records)
         self.has_backlog = len(records) == self._work.config.batch_records
@@ -344,15 +340,13 @@ class OwnedPartitions:
 
         self._note_passed_offsets()
 
-    def _pause_and_resume(self, *, reads_ahead: bool) -> None:
+    def _pause_and_resume(self) -> None:
         """Resume the inputs that need records and may be read, and pause all others."""
         core = self._consumer._core
         for part in self._parts.values():
             for source in part.inputs:
-                needs_records = (
-                    reads_ahead
-                    or source.needs_successors
-                    or (not source.waiting and part.waits_for_partition is None)
+                needs_records = source.needs_successors or (
+                    not source.waiting and part.waits_for_partition is None
                 )
                 is_paused = not (needs_records and self._may_read(part, source))
                 if core.assignment.find(source.place).paused != is_paused:

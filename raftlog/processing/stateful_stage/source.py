@@ -17,20 +17,22 @@ from msgspec import UNSET
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
+from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RaftlogError, StateMismatch, TransactionAborted
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.calls import Calls
+from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue, UncheckedOutputs
 from raftlog.processing.calling.running_calls import wait_for_calls
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.early_results import early_items
+from raftlog.processing.engine.operator import Effect
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.forwarding import FORWARD_S, Forwarder
 from raftlog.processing.event_time.partition import PartitionState, Promise
-from raftlog.processing.failures.suspects import Ticket
 from raftlog.processing.item import Item
 from raftlog.processing.joins import Join
-from raftlog.processing.source_protocol import WITNESS_BYTES_MAX, WITNESS_RECORDS_MAX, RejectedOutput
+from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.processing.stateful_stage.drain import GroupDrain
 from raftlog.processing.stateful_stage.expectations import Expectations
@@ -104,7 +106,7 @@ class StateSource:
         # Only now has the user's class been constructed.
         self._call = StateCall(
             work,
-            calls.caller.function,
+            calls.caller.lasting_function(),
             converter=calls.converter,
             check=calls.check.checked,
             sink_accepts=calls.check.sink_accepts,
@@ -119,7 +121,7 @@ class StateSource:
             sum(part.store.committed_bytes for part in self._parts.values()),
         )
 
-        self._failures = StateFailures(calls, self._call, self._parts)
+        self._failures = StateFailures(calls)
         self._state_topic = StateTopic(cluster, work, self._call.operator)
         self._owned = OwnedPartitions(
             cluster,
@@ -162,44 +164,24 @@ class StateSource:
                 self._step.is_cut_short = True
             return
 
-        # A call has failed, and the failure policy has not yet decided what becomes of its record. Meanwhile,
-        # supply later records for *trials*: calls on a scratch copy of the state, whose success can rule out
-        # an outage.
-        if not is_stopping and self._failures.is_undecided():
-            await self._supply_trials()
-            return
-
+        # While a failed call waits for its retry, no record is polled and no input can become idle.
+        is_waiting = self._failures.is_waiting() or calls.healer.is_replacing
         is_step_in_progress = bool(calls.running) or self._step is not None
-        if is_stopping or is_step_in_progress:
+        if is_stopping or is_waiting or is_step_in_progress:
             await owned.follow_group()
         else:
             await self._prepare_step()
 
-        if not (is_stopping or calls.running or calls.error or self._failures.is_undecided()):
+        if not (is_stopping or calls.running or calls.error or self._failures.is_waiting()):
             self._continue_step()
-
-    async def _supply_trials(self) -> None:
-        """While a failed call is undecided, keep the state as it is, and supply records for trials.
-
-        A *trial* is a call on a scratch copy of the state, whose success can rule out an outage.
-        """
-        owned = self._owned
-        owned.load_assigned()
-        now_ms = self._cluster.runtime.wall_ms()
-        self._call.update_limits(now_ms, self._state_topic.record_bytes_max)
-        reads_ahead = self._failures.lacks_trials(now_ms) and self._has_room_for_trials()
-        if reads_ahead:
-            await owned.poll(reads_ahead=True)
-        else:
-            await owned.follow_group()
 
     def _continue_step(self) -> None:
         """Start a run of the incomplete step, or wake the loop once the rate limit allows that."""
         step = self._step
-        if step is None or step.is_complete:
+        calls = self._calls
+        if step is None or step.is_complete or not calls.may_call():
             return
 
-        calls = self._calls
         loop = asyncio.get_running_loop()
         permits = calls.permits(loop.time())
         if permits:
@@ -293,8 +275,7 @@ class StateSource:
         if parts_with_work := self._partitions_for_step():
             if is_first_step:
                 self._work.note_step("polled")
-            reject = partial(self._calls.report.make_dead_letter, attempts=1)
-            self._step = Step(self._call, self._failures.verdicts, parts_with_work, reject)
+            self._step = Step(self._call, self._failures, parts_with_work)
             self._step_began_at = asyncio.get_running_loop().time()
 
     async def _report_periodically(self, now: float) -> None:
@@ -315,7 +296,10 @@ class StateSource:
         rewritten = sum(
             part.store.committed_bytes for part in self._uncommitted_items if part.is_converted_in_memory
         )
-        for part in filter(PartitionState.has_work, self._parts.values()):
+        # A failed call is repeated before any other is made.
+        failing = self._failures.failing_partition
+        parts = sorted(self._parts.values(), key=lambda part: part.index != failing)
+        for part in filter(PartitionState.has_work, parts):
             if part.is_converted_in_memory:
                 if rewritten >= REWRITTEN_BYTES_MAX:
                     continue
@@ -329,18 +313,12 @@ class StateSource:
         # Other threads may be reading the dict, so it is replaced.
         self.stats.watermarks = self.stats.watermarks | self.report.watermarks
 
-    def _has_room_for_trials(self) -> bool:
-        waiting = [source.waiting for part in self._parts.values() for source in part.inputs]
-        if sum(map(len, waiting)) >= self._work.config.batch_records + WITNESS_RECORDS_MAX:
-            return False
-        return sum(len(record.value or b"") for records in waiting for record in records) < WITNESS_BYTES_MAX
-
-    async def _run(self, step: Step, permits: int, ticket: Ticket, watch: CallWatch) -> None:
-        """Run a step on the function's thread, and pass its successes and its failure to the failure
-        policy.
-        """
+    async def _run(self, step: Step, permits: int, watch: CallWatch) -> None:
+        """Run a step on the function's thread, and pass its outcome to the failure policy."""
         calls = self._calls
         loop = asyncio.get_running_loop()
+
+        began_at = loop.time()
 
         def cut_short() -> None:
             step.is_cut_short = True
@@ -361,18 +339,28 @@ class StateSource:
         watch.bulk_count = step.successes
 
         if calls.rate is not None:
-            calls.rate.spend(step.successes + (failure is not None), ticket.time)
-        if step.successes:
-            calls.outcomes.note_success([], step.success(calls.policy.history.with_outputs), ticket)
+            calls.rate.spend(step.successes + (failure is not None), began_at)
 
-        # The failure no longer matters if its partition has been revoked meanwhile.
-        if failure is not None and (part := self._parts.get(step.current.record.partition)) in step.items:
-            assert part is not None, "a step has only partitions"
-            item = step.failed_item(part)
-            self._failures.begin(item)
-            # The failed call began later than the run of the step.
-            ticket = Ticket(ticket.number, loop.time() - watch.mean_call_s())
-            await calls.outcomes.conclude([item], [failure], ticket)
+        if failure is not None and isinstance(failure.error, UncheckedOutputs):
+            failure = await self._check_after_lookup(step, failure.error)
+        self._failures.conclude_run(step, None if failure is None else self._part_of_pause(step), failure)
+
+    def _part_of_pause(self, step: Step) -> PartitionState | None:
+        """Return the partition of the call at which a step has paused, or None if it has been revoked."""
+        part = self._parts.get(step.current.record.partition)
+        return part if part in step.items else None
+
+    async def _check_after_lookup(self, step: Step, unchecked: UncheckedOutputs) -> Raised | None:
+        """Check outputs whose topic had to be looked up first. Return the failure if they are rejected."""
+        try:
+            await self._calls.check.check_after_lookup(unchecked.outputs)
+        except (FailedResult, InvalidReturnValue) as error:
+            return Raised(error)
+        if isinstance(unchecked.outputs, Effect) and (part := self._part_of_pause(step)) is not None:
+            step.accept_checked(part, unchecked.outputs)
+            # The lookup may have taken long, and a new step would repeat the call.
+            self._step_began_at = asyncio.get_running_loop().time()
+        return None
 
     def take_ahead(self) -> None:
         """Do nothing, because the next step must see the state only after it is committed."""
@@ -491,7 +479,7 @@ class StateSource:
 
     def note_rejected(self, item: Item[Record], error: RaftlogError) -> None:
         """Have the step computed again without this call, because later calls have seen its state change."""
-        self._failures.verdicts.add_final(item)
+        self._failures.skipped.add(item)
         raise TransactionAborted(
             f"an output was rejected, so its batch is computed again: {error}"
         ) from error
@@ -507,7 +495,7 @@ class StateSource:
         self._budget.note_committed()
         if self._commit.promises:
             self._forwarder.note_committed(self._commit.promises, now)
-        self._failures.verdicts.note_committed(done)
+        self._failures.skipped.note_committed(done)
         if self._event_time is not None:
             self._report_time(done, self._commit.late, now)
 

@@ -27,6 +27,7 @@ from raftlog.processing.calling.call_watch import CallTotals
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.failures.failure_report import reason_of
+from raftlog.processing.failures.healing import NeedsNewProcess
 from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import (
     FAILED,
@@ -83,6 +84,8 @@ async def reporting_status(
     reporter = _Reporter(cluster, work, function, worker)
     try:
         yield
+    except NeedsNewProcess:
+        raise  # The processor has not ended, so its last report stands until the replacement sends one.
     except Exception as error:
         await reporter.report_end(FAILED, error)
         raise
@@ -205,6 +208,7 @@ class _Reporter:
             error=_wire_text(activity.error),
             error_age_s=max(activity.error_age_s, 0.0),
             doubt=_wire_text(activity.doubt),
+            skip_argument=_wire_text(activity.skip_argument),
             frames=_wire_frames(activity.frames),
         )
 

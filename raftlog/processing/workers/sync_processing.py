@@ -14,7 +14,7 @@ from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
 from raftlog.processing.calling.caller import Caller
-from raftlog.processing.failures.evidence import Findings
+from raftlog.processing.failures.failure_policy import FailureHistory
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.source_protocol import MakeSource
 from raftlog.processing.workers.gating import gated_outcome
@@ -39,6 +39,7 @@ class ThreadProcessing(Processing):
         is_in_pool: whether a supervisor runs this worker. The supervisor then measures the group's lag, and
             waits at the gate of a deployment.
         checked: the stages to validate during a deploy, before the old version is stopped.
+        history: the failures of the worker that this one replaces.
     """
 
     def __init__(
@@ -51,11 +52,14 @@ class ThreadProcessing(Processing):
         *,
         is_in_pool: bool,
         checked: Sequence[PlannedStage] = (),
+        history: FailureHistory | None = None,
     ) -> None:
         self._owner = owner
         self._io = client.io
         self._work = work
-        self._loop = ProcessLoop(client.cluster, work, make_source, caller, is_in_pool=is_in_pool)
+        self._loop = ProcessLoop(
+            client.cluster, work, make_source, caller, is_in_pool=is_in_pool, history=history
+        )
         if not is_in_pool:
             self._loop.join_gate(self.request_stop, checked)
 
@@ -100,14 +104,10 @@ class ThreadProcessing(Processing):
         """Return a consistent snapshot of the worker's progress, for its supervisor."""
 
         async def snapshot() -> Report:
-            stats = replace(self._loop.stats, findings=tuple(self._loop.findings()))
-            return Report(stats, self._loop.busy_s(), self._run.done())
+            loop = self._loop
+            return Report(replace(loop.stats), loop.busy_s(), self._run.done(), loop.failure_history())
 
         return self._io.call(snapshot())
-
-    def note_peers(self, peers: Findings) -> None:
-        """Note what the supervisor's other workers have found."""
-        self._loop.note_peers(peers)
 
     def last_error(self) -> str | None:
         """Return the worker's latest error, for its supervisor."""
