@@ -54,7 +54,6 @@ from raftlog.client.producer.accumulator import RECORD_OVERHEAD
 from raftlog.client.producer.routes import too_large
 from raftlog.client.producer.sync_producer import Producer
 from raftlog.client.work.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
-from raftlog.client.work.failure_rule import DELAY_MAX_S
 from raftlog.errors import UnstableOffsets
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import ignore_exception
@@ -78,6 +77,7 @@ from raftlog.queues.running import FLUSH_GRACE_S
 from raftlog.queues.sync_work import WorkThreads
 from raftlog.queues.task import TaskId
 from raftlog.queues.task_admin import TaskDetails, Unfinished
+from raftlog.util.backoff import DELAY_MAX_S
 
 if TYPE_CHECKING:
     from raftlog import aio

@@ -26,14 +26,14 @@ one event loop and owns these parts:
 - ``fetcher`` requests tasks from the leaders, ``worker`` hands them to each ``receiver``, and ``leases``
   tracks them. A start is reported by the event loop (``start_reports``), or by the receiver's own thread
   (``start_marks``).
-- ``settling`` receives the outcomes, ``outcome_records`` builds results and dead letters from them, and
-  ``outcomes`` sends them to the brokers.
+- ``settling`` receives the outcomes, and ``failures`` decides between a retry and a dead letter.
+  ``outcome_records`` builds results and dead letters, and ``outcomes`` sends them to the brokers.
 - ``lookup`` answers questions about single tasks, with ``state_queries`` and ``results``. If the program
   has named no group, ``default_group`` checks the default. ``task_ids`` checks that an id fits its record,
   and ``successors`` links a failed task to its retry.
 
 The ``work`` methods are implemented in ``sync_work`` and ``aio_work``, which share ``running``,
-``task_function``, ``task_judge`` and ``until_end``.
+``task_function``, ``healing`` and ``until_end``.
 ``task_admin`` and ``dead_letter_admin`` implement the operator commands, and read tasks through ``browsing``.
 
 This package may import ``client`` and the foundations. What it shares with ``log.process`` is in

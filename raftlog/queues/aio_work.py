@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -19,6 +20,7 @@ from raftlog.client.work.runner import ThreadPool, construct_on_worker_thread
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
+from raftlog.queues.healing import WorkFunction
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.running import (
     FLUSH_GRACE_S,
@@ -54,7 +56,7 @@ class AioWork:
 
     def __init__(self, queue: WorkableQueue, fn: Function, count: int) -> None:
         self._queue = queue
-        self._fn = fn
+        self._fn = WorkFunction(queue._core.context.topic, fn)
         self._is_async = inspect.iscoroutinefunction(fn)
         self._count = count
         self._loop = asyncio.get_running_loop()
@@ -72,14 +74,14 @@ class AioWork:
         queue = self._queue
         self._stop_timeout = stop_timeout
         with (
-            self._running.registered(self, self._fn, self._loop),
+            self._running.registered(self, self._fn.given, self._loop),
             stopped_by_signals(queue),
             joined_gate(queue._core, queue.stop) as gated,
-            self._running.judging(),
+            self._running.following_failures(self._fn.given, until),
             closing(self._threads),
         ):
-            if is_constructed_once(self._fn):
-                self._fn = await self._construct(self._fn)
+            if is_constructed_once(self._fn.given):
+                self._fn.call = await self._construct(self._fn.given)
             # In a deployment, wait until the program's previous version has stopped.
             if gated is not None:
                 await wait_at_gate(queue._core, gated)
@@ -170,6 +172,9 @@ class AioWork:
         try:
             while not (is_abandoned or running.is_stopped()):
                 await self._wait(running.may_start_tasks, None)
+                if running.claim_replacement():
+                    await self._replace()
+                    continue
                 is_abandoned = await self._iterate(logs_start=is_first and not running.has_paused)
         except Closed:
             pass
@@ -178,6 +183,24 @@ class AioWork:
         finally:
             if not is_abandoned:
                 self._running.end()
+
+    async def _replace(self) -> None:
+        """Replace the broken worker once its running tasks have ended, unless one of them succeeds."""
+        running = self._running
+        try:
+            await self._wait(lambda: running.is_empty() or running.is_stopped(), RUN_ALONE_WAIT_S)
+            if running.begin_replacement():
+                for failures in itertools.count(1):
+                    if running.is_stopped() or (error := await self._renew()) is None:
+                        break
+                    await self._wait(running.is_stopped, running.note_failed_constructor(error, failures))
+        finally:
+            running.end_replacement()
+
+    async def _renew(self) -> BaseException | None:
+        if self._is_async:
+            return await self._fn.renew_async()
+        return await self._threads.submit(partial(self._context.run, self._fn.renew))
 
     async def _iterate(self, *, logs_start: bool) -> bool:
         """Process tasks one at a time, until the queue is stopped or closed.
@@ -204,10 +227,6 @@ class AioWork:
                     is_abandoned = running.leave(task)
                 if is_abandoned:
                     return True
-                # A worker whose tasks keep failing takes new ones slowly. A success or a stop ends the pause
-                # early.
-                if pause_s := running.pause_s():
-                    await self._wait(running.may_end_pause, pause_s)
         return False
 
     async def _run_task(self, task: Task) -> None:
@@ -218,10 +237,10 @@ class AioWork:
                 await self._queue.flush(RUN_ALONE_WAIT_S)
             if running.is_stopped() or task.is_lost:
                 return
-        work = running.call(self._fn, task) if self._is_async else await self._call_on_thread(task)
+        work = running.call(self._fn.call, task) if self._is_async else await self._call_on_thread(task)
         if work is not None:
             await running.watch(task, work)
 
     async def _call_on_thread(self, task: Task) -> Awaitable[Any] | None:
-        call = partial(self._context.copy().run, self._running.call, self._fn, task)
+        call = partial(self._context.copy().run, self._running.call, self._fn.call, task)
         return await self._threads.submit(call)

@@ -24,6 +24,7 @@ from raftlog.client.work.work import Output
 from raftlog.config import QueueConfig
 from raftlog.errors import (
     Closed,
+    ConfigError,
     InvalidTopic,
     PermissionDenied,
     UnknownTopic,
@@ -34,9 +35,9 @@ from raftlog.net.rpc_queues import (
     AlterQueueRequest,
     AlterQueueResponse,
 )
+from raftlog.queues.failures import WorkerFailures
 from raftlog.queues.results import ResultTopic
 from raftlog.queues.task_ids import TaskIds
-from raftlog.queues.task_judge import TaskJudge
 from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.record.types import Record
 
@@ -114,10 +115,7 @@ class QueueContext:
         self.build_dead_letter: Callable[[Record, str, str, BaseException, int], Output] = plain_dead_letter
         """Builds the dead letter of a task. ``log.process`` replaces it, because its dead letters differ."""
         self.counts: Final = TaskCounts()
-        self.judge: TaskJudge | None = None
-        """Excuses failures while ``queue.work`` runs. Without a judge, every failure counts."""
-        self.judges: Final[list[TaskJudge]] = []
-        """The judges of all running calls of ``queue.work`` on this handle. The last one is in charge."""
+        self.failures: Final = WorkerFailures(cluster, topic, lambda: self.config)
 
         self.is_closed = False
         self.is_inherited = False
@@ -136,11 +134,6 @@ class QueueContext:
     def keeps_results(self) -> bool:
         """Whether this process writes results, if it is a worker."""
         return self.settings.results == "keep"
-
-    def counts_every_failure(self) -> bool:
-        """Return whether this program has passed ``retries``, or the stored value is not the default."""
-        default = QueueConfig.model_fields["retries"].default
-        return "retries" in self._program_config.model_fields_set or self.config.retries != default
 
     def time_limit_ms(self) -> int:
         """Return the time limit of a task in milliseconds, or 0 if there is none."""
@@ -284,17 +277,17 @@ class QueueContext:
         """Open the queue with the program's settings, and return the response of each partition."""
         # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
         own = self._own_settings(replaces=replaces)
-        keeps_order = replaces and "order" not in self._program_config.model_fields_set
-        # The broker keeps the order in the same step as it stores the rest, because another worker may be
-        # storing one right now.
+        given = self._program_config.model_fields_set
+        kept = [name for name in STORED_NAMES if name not in given] if replaces else []
+        # The broker keeps the other settings in the same step as it stores these, because another worker may
+        # be storing its own right now.
         responses = await self.open_in(
-            view.partitions[:1], settings=own, replaces=replaces, keeps_order=keeps_order
+            view.partitions[:1], settings=own, replaces=replaces, kept_settings=kept
         )
         return responses + await self.open_in(view.partitions[1:], settings=responses[0].settings)
 
     async def open_as_worker(self) -> None:
-        """Open the queue, and replace its stored settings with the program's. If the program has named no
-        settings, use the stored ones instead. The stored ``order`` changes only if the program has named it.
+        """Open the queue, store the settings that the program has passed, and adopt the other stored ones.
 
         Raises:
             PermissionDenied: the user may not take the queue's tasks, or may not make this change.
@@ -328,6 +321,19 @@ class QueueContext:
             dead_letter_topic_for(self.topic),
         ):
             self._adopted_topics.add(named)
+
+    def check_before_put(self) -> None:
+        """Raise ConfigError if the program relies on another ``order`` than the one that the workers keep."""
+        stored = self._settings_found_at_open
+        order = self._program_config.order
+        if stored is not None and "order" in self._program_config.model_fields_set and stored.order != order:
+            raise ConfigError(
+                f"cannot put tasks with order={order!r}, because {self._name} has stored "
+                f"order={stored.order!r}",
+                hint=f"start a worker with order={order!r} first, which changes the queue, and then open the "
+                "queue here again; or leave order out",
+            )
+        self.warn_of_unused_settings()
 
     def warn_of_unused_settings(self) -> None:
         """Warn, once, if the program has passed settings that differ from the stored ones."""

@@ -67,7 +67,6 @@ class QueueCore:
         """
         producer.has_owner = True
         self._producers.append(producer)
-        self.context.warn_of_unused_settings()
 
     def remember_issued_ids(self, ids: list[str]) -> list[str]:
         """Return the ids of tasks that were just put, and remember that they are valid. Thread-safe."""
@@ -78,8 +77,8 @@ class QueueCore:
         """Write a record built by the encoder, unless a task with this id already exists."""
         _, value, key, headers = record
         topic = await self.context.open()
+        self.context.check_before_put()
         await put_once(self._cluster, topic, task_id, value=value, key=key, headers=headers)
-        self.context.warn_of_unused_settings()
         return task_id
 
     async def worker(self) -> Worker:

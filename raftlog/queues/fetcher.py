@@ -311,7 +311,6 @@ class TaskFetcher:
         link.expects_no_prompt_response = wait_ms > 0
         link.claimed_partitions.update(unclaimed_partitions)
         config = self._context.config
-        judge = self._context.judge
 
         request = TakeTasksRequest(
             topic_id=self._topic.topic_id,
@@ -328,7 +327,7 @@ class TaskFetcher:
             key_rate=config.key_rate_limit or 0.0,
             reports=True,
             settings=self._context.settings,
-            failing_ms=0 if judge is None else judge.failing_ms(),
+            failing_ms=self._context.failures.failing_ms(),
         )
 
         # The timer fires once the response is overdue. Its last argument is the time at which to give up on

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -58,12 +59,18 @@ from raftlog.record.runs import Runs
 from raftlog.record.task_records import CANCELLED, FAILED
 from raftlog.util.commands import errors_for_cluster
 from raftlog.util.futures import resolve
+from raftlog.util.visible import visible
+
+log = logging.getLogger("raftlog.client")
 
 MIN_LOOKUP_TIMEOUT_S: Final = 2.0
 """The brokers get at least this long to say whether a task has ended, even if the caller will not wait for
 the task.
 """
 _PRIORITIES_CACHE_S: Final = 5.0
+_FIRST_FAILURE_CHECK_S: Final = 5.0
+"""A wait for a result asks after this long whether its task is failing."""
+_FAILURE_CHECK_MAX_S: Final = 60.0
 _MISSING_QUEUE_POLL_S: Final = 0.05
 
 
@@ -308,8 +315,42 @@ class TaskLookup:
 
     # Results are read by background tasks that many callers share, and those tasks time out during an outage.
     # If the caller has no deadline, this decorator calls the method again after such a timeout.
-    @inherits_deadline
     async def _wait_for_outcome(self, task: TaskId, deadline: float) -> Result:
+        """Wait for a task's outcome, and meanwhile log why the task keeps failing, if it does."""
+        watchers: list[asyncio.Task[None]] = []
+        # Most results arrive before the timer, and so cost no asyncio task.
+        timer = asyncio.get_running_loop().call_later(
+            _FIRST_FAILURE_CHECK_S, lambda: watchers.append(self._cluster.spawn(self._log_failures(task)))
+        )
+        try:
+            return await self._outcome(task, deadline)
+        finally:
+            timer.cancel()
+            for watcher in watchers:
+                watcher.cancel()
+
+    async def _log_failures(self, task: TaskId) -> None:
+        """Ask at growing intervals whether a task has failed, and log each new error."""
+        interval_s = _FIRST_FAILURE_CHECK_S
+        logged_error = None
+        while True:
+            with suppress(RaftlogError):  # The wait for the result reports such errors.
+                failure = (await self._query_leader(task)).task.failure
+                if failure is not None and failure.skip_argument and failure.error != logged_error:
+                    logged_error = failure.error
+                    log.warning(
+                        "waiting for task %s of queue %s, which has failed and is retried. If it is bad, "
+                        "pass %s to its workers. The error: %s",
+                        task._replace(token=""),
+                        self.context.topic,
+                        visible(failure.skip_argument),
+                        visible(failure.error),
+                    )
+            interval_s = min(2 * interval_s, _FAILURE_CHECK_MAX_S)
+            await asyncio.sleep(interval_s)
+
+    @inherits_deadline
+    async def _outcome(self, task: TaskId, deadline: float) -> Result:
         while True:
             queue, trusted_until = self._cached_queue_rows.get(task.partition, (None, -math.inf))
             if queue is None or _now() >= trusted_until or not self._keeps_results(queue):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -27,6 +28,7 @@ from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
 from raftlog.queues.context import QueueContext
+from raftlog.queues.failures import Retry
 from raftlog.queues.outcomes import (
     ACK_LINGER_S,
     ORDERED_ACK_LINGER_S,
@@ -97,6 +99,12 @@ class OutcomeWriter:
         scope = QueueScope.of(self.owner.group, self._worker.leases.queue_lives[task.partition])
         return self._context.results.output(TaskId.of(task), scope, state, value, reason)
 
+    def retry_task(self, retry: Retry, task: Task) -> None:
+        """Return a failed task to the queue, and tell its leader why it has failed."""
+        if not task.is_lost:
+            failed = task.failed + retry.is_counted
+            self.acknowledgements.returned(task._held, failed, math.ceil(retry.delay_s * 1000), retry.failure)
+
     def finish_with_result(self, value: bytes, task: Task) -> None:
         """Finish a task and store its serialised result."""
         self._unwritten_result_sizes[task] = len(value)
@@ -148,16 +156,19 @@ class OutcomeWriter:
 
     async def _replace_rejected_result(
         self, task: Task, outputs: Sequence[Output], error: RaftlogError
-    ) -> Sequence[Output]:
+    ) -> Sequence[Output] | None:
         """Return the records to write in place of a task's result, which the brokers have rejected.
 
-        If the result topic was deleted, recreate it and return the result again. After any other error, fail
-        the task and return its dead letter.
+        If the result topic was deleted, recreate it and return the result again. Any other error is a failure
+        of the task. Return its dead letter, or None if it is retried.
         """
         if isinstance(error, UnknownTopic):
             return await self._context.recreate_topics(outputs)
-        log.error("the result of %r cannot be written: %s", task, error)
-        return await self._dead_letter_outputs(task, error)
+        self.forget_result(task)
+        if (retry := self._context.failures.decide(task, error)) is None:
+            return await self._dead_letter_outputs(task, error)
+        self.retry_task(retry, task)
+        return None
 
     # -- dead letters ----------------------------------------------------------------------------------------
 
@@ -247,6 +258,8 @@ class OutcomeWriter:
     def _on_transaction_ended(
         self, task: Task, repeat: Callable[[], None] | None, error: RaftlogError | None
     ) -> None:
+        if error is None and task in self._unwritten_result_sizes:
+            self._context.failures.note_success()
         self.forget_result(task)
         # The leader rejects the write while the user's transaction still reserves the task. The abort gives
         # the task back to this worker, so it would stay running for ever if the worker gave up now.
@@ -270,7 +283,7 @@ class OutcomeWriter:
         """Return a task to the queue because its outcome cannot be written. Retrying does not fix a missing
         permission, so the next flush raises that error.
         """
-        self.release_task(1, self._context.config.retry_delay, task)
+        self.release_task(1, self._context.failures.delay_s(task.failed + 1), task)
         if isinstance(error, PermissionDenied):
             self._permission_error = error
 

@@ -35,7 +35,7 @@ from raftlog.errors import (
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import ITEMS_MAX
-from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest, SettleTasksResponse
+from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest, SettleTasksResponse, TaskFailure
 from raftlog.queues.task import HeldTask, Task
 from raftlog.queues.worker import Worker
 from raftlog.record.runs import Runs
@@ -67,6 +67,8 @@ _CLOSE_TIMEOUT_S: Final = 5.0
 _BYTES_MAX: Final = 1 << 20
 """No more tasks are added to a transaction or request once it has reached this size."""
 _TASKS_MAX: Final = 1_000
+_FAILURES_MAX: Final = 100
+"""A request explains the failures of at most this many tasks of each partition."""
 
 
 @dataclass(slots=True)
@@ -85,6 +87,8 @@ class _PendingOutcomes:
     The entry tells two deliveries of the same task apart. This is needed because the task may be redelivered
     to this worker before the leader confirms the return.
     """
+    failures: dict[int, TaskFailure] = field(default_factory=dict)
+    """Why some of the tasks in ``returned`` have failed. They are not sent again if a request fails."""
     newest_offset_and_term: tuple[int, int] = (-1, -1)
     """The (offset, Raft term) of the task with the highest offset. The leader uses the term to verify that
     its log still has the record that the worker processed.
@@ -114,6 +118,7 @@ class _PendingOutcomes:
             returned=[(offset, failed, delay_ms) for offset, (failed, delay_ms) in self.returned.items()],
             newest_term=newest_term,
             results=[(task.offset, result) for task, result in self.results.items()],
+            failures=list(self.failures.values()),
         )
 
     def split(self, term_of: Callable[[int], int]) -> _PendingOutcomes | None:
@@ -227,12 +232,16 @@ class Acknowledgements:
         ended.note(task.offset, task._term)
         self.send_soon()
 
-    def returned(self, task: HeldTask, failed: int, delay_ms: int) -> None:
+    def returned(
+        self, task: HeldTask, failed: int, delay_ms: int, failure: TaskFailure | None = None
+    ) -> None:
         """Return a task to the queue, for redelivery after ``delay_ms``. ``failed`` is its total number of
         failed attempts.
         """
         ended = self._outcomes_by_partition.setdefault(task.partition, _PendingOutcomes())
         ended.returned[task.offset] = failed, delay_ms
+        if failure is not None and len(ended.failures) < _FAILURES_MAX:
+            ended.failures[task.offset] = failure
         held_entry = self._leases.held.get(task.partition, {}).get(task.offset)
         ended.held_entry[task.offset] = self._leases.pending_returns[task.partition, task.offset] = held_entry
         ended.note(task.offset, task.term)
@@ -465,7 +474,7 @@ class TaskCompletion:
         tasks: maps each partition to the offsets of the tasks.
         newest_term: maps each partition to the Raft term of its newest task record.
         outputs: the records to write.
-        fix_rejected: returns replacement outputs if these are permanently rejected.
+        fix_rejected: returns replacement outputs if these are permanently rejected, or None to give up.
         on_ended: called with None once everything is committed, or with the error if it never will be. The
             error is TaskLost if another worker holds one of the tasks.
     """
@@ -473,7 +482,7 @@ class TaskCompletion:
     tasks: dict[int, Runs]
     newest_term: dict[int, int]
     outputs: Sequence[Output]
-    fix_rejected: Callable[[RaftlogError], Awaitable[Sequence[Output]]]
+    fix_rejected: Callable[[RaftlogError], Awaitable[Sequence[Output] | None]]
     on_ended: Callable[[RaftlogError | None], None]
 
     @property
@@ -631,7 +640,10 @@ class TransactionalFinisher:
                     completion.on_ended(None)
                 return
             rejected, reason = refused
-            rejected.outputs = await rejected.fix_rejected(reason)
+            if (outputs := await rejected.fix_rejected(reason)) is not None:
+                rejected.outputs = outputs
+            else:  # The task has returned to its queue.
+                batch.remove(rejected)
 
     def _open_producer(self) -> Producer:
         """Return the transactional producer, and create it if there is none."""

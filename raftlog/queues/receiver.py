@@ -11,10 +11,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final, Protocol
+from weakref import ref
 
 from raftlog.errors import RaftlogError
 from raftlog.queues.open_tasks import OpenTasks
-from raftlog.queues.task import Task, current_execution_id
+from raftlog.queues.task import ACTIVE, Task, current_execution_id
 
 PREFETCH_S: Final = 0.05
 """For each thread or asyncio task that processes tasks, the worker prefetches about this many seconds of
@@ -109,12 +110,14 @@ class TaskReceiver:
         room: the number of tasks to receive at once, or None to adapt it to the measured processing speed.
         room_max: the upper limit for the adapted number.
         chunk_s: the processing time that one chunk should cover; see :data:`CHUNK_S`.
+        is_users_loop: whether the program itself takes the tasks, and may forget to settle them.
     """
 
     __slots__ = (
         "__weakref__",
         "_chunk_s",
         "_execution_id",
+        "_is_users_loop",
         "_room_max",
         "_seconds_per_task",
         "_worker",
@@ -134,6 +137,8 @@ class TaskReceiver:
         room: int | None = None,
         room_max: int = CHUNK_MAX,
         chunk_s: float = CHUNK_S,
+        *,
+        is_users_loop: bool = False,
     ) -> None:
         self.chunk = TaskChunk([])
         self.error: RaftlogError | None = None
@@ -155,6 +160,7 @@ class TaskReceiver:
         # This identifies the thread or asyncio task that uses the receiver.
         self._execution_id = 0
         self._chunk_s = chunk_s
+        self._is_users_loop = is_users_loop
         self._worker = worker
         self._room_max = room_max
         self._seconds_per_task = PREFETCH_S if room is None else -1.0
@@ -233,6 +239,10 @@ class TaskReceiver:
         """
         # Keep no references, so that a task dropped by user code is garbage-collected and retried.
         tasks, self.chunk.tasks = self.chunk.tasks, []
+        tasks = [task for task in tasks if task._state in ACTIVE]
+        if self._is_users_loop:
+            for task in tasks:
+                task._passed_by = ref(self)
         if self._seconds_per_task >= 0:
             self.open.add(tasks)
             if self.open.is_used:

@@ -22,9 +22,12 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeAlias
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+import msgspec
+
 from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.work.dead_letters import format_error
+from raftlog.client.work.failure_streak import NeedsNewProcess
 from raftlog.client.work.registry import register
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, await_guarded, call_guarded, exit_as_failure, release_frames
@@ -33,8 +36,8 @@ from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, Task
 from raftlog.queues.task_function import Function, check_function, is_constructed_once
-from raftlog.queues.task_judge import TaskJudge
 from raftlog.record.types import Record
+from raftlog.util.backoff import FIRST_TASK_DELAY_S, backoff_s
 from raftlog.util.units import Span, seconds_of
 
 log = logging.getLogger("raftlog.client")
@@ -119,13 +122,9 @@ class RunningTasks:
         self._changed = changed
         self._on_failure: FailureHandler = failed or _raised
         context = core.context
-        self.judge: Final = TaskJudge(
-            context.topic,
-            context.cluster.runtime.clock_s,
-            context.cluster.runtime.random,
-            context.counts_every_failure,
-        )
-        """Receives the outcomes of tasks only within :meth:`judging`."""
+        self._failures = context.failures
+        self._failures.backs_off = failed is None
+        self._is_replacing = False
 
         self.longest_running_s = 0.0
         """For how long the oldest running task had been running, at the latest check for lost tasks."""
@@ -133,9 +132,6 @@ class RunningTasks:
         # it has finished doing so.
         self.has_returned = False
         self._is_told_to_end = False
-        # Unlike ``has_paused``, this is about failures. It is set while threads take tasks slowly because
-        # many have failed, so that they are woken when that ends.
-        self._has_slowed_threads = False
         self._has_serde = context.config.serde is not None
 
         self._lock = threading.Lock()
@@ -208,31 +204,70 @@ class RunningTasks:
             with suppress(RuntimeError):  # the event loop is closed
                 self._call_soon(_end_iterators, receivers)
 
+    # -- a broken worker -------------------------------------------------------------------------------------
+
     @contextmanager
-    def judging(self) -> Iterator[None]:
-        """Let the judge excuse failures during the block. Afterwards, the handle counts every failure."""
-        context = self._core.context
-        context.judges.append(self.judge)
-        context.judge = self.judge
+    def following_failures(self, fn: Function, until: str | None) -> Iterator[None]:
+        """Apply the rules that only ``work`` has during the block: the limit of ``until``, and healing."""
+        is_replaceable = self._failures.gets_new_process or is_constructed_once(fn)
+        self._failures.begin_work(has_end=until is not None, is_replaceable=is_replaceable)
         try:
             yield
         finally:
-            context.judges.remove(self.judge)
-            context.judge = next(reversed(context.judges), None)
+            self._failures.end_work()
 
-    def pause_s(self) -> float:
-        """Return how long to wait for :meth:`may_end_pause` before taking the next task. Call it after each
-        task.
+    def claim_replacement(self) -> bool:
+        """Return whether the caller must replace the broken worker. No task starts until it has finished.
+
+        The caller first waits for the running tasks, and then calls :meth:`begin_replacement`.
+        """
+        with self._lock:
+            if self._is_replacing or not self._failures.is_broken:
+                return False
+            self._is_replacing = self.has_paused = True
+        self._end_iterators(list(self.receivers))
+        return True
+
+    def begin_replacement(self) -> bool:
+        """Return whether to construct the class again. Otherwise a task has succeeded or is still running.
 
         Raises:
-            ProcessingFailed: the worker must stop, because none of its results can be written.
+            NeedsNewProcess: the worker is to get a new process instead.
         """
-        if pause_s := self.judge.pause_s():
-            self._has_slowed_threads = True
-        elif self._has_slowed_threads and self.judge.stalled_at is None:
-            self._has_slowed_threads = False
-            self._changed.wake()
-        return pause_s
+        failures = self._failures
+        if not failures.is_broken or self.is_stopped():
+            return False
+        failures.note_replaced()
+        if self._tasks:  # A slow task must not be cut off. The worker tries again after the next interval.
+            return False
+
+        context = self._core.context
+        problem = f"all its calls keep failing, most recently with {context.counts.last_error}"
+        if failures.gets_new_process:
+            raise NeedsNewProcess(
+                f"the worker of queue {context.topic!r} needs a new process, because {problem}",
+                hint="",
+                history=msgspec.to_builtins(failures.history()),
+            )
+        log.warning("queue %s: constructing the worker's class again, because %s", context.topic, problem)
+        return True
+
+    def note_failed_constructor(self, error: BaseException, failures: int) -> float:
+        """Log that the class could not be constructed again, and return the delay before the next try."""
+        context = self._core.context
+        log.warning(
+            "queue %s: the constructor has failed, and will be called again: %s",
+            context.topic,
+            format_error(error),
+        )
+        release_frames(error)
+        self._failures.note_failed_constructor(error)
+        return backoff_s(failures, FIRST_TASK_DELAY_S, context.cluster.runtime.random)
+
+    def end_replacement(self) -> None:
+        """Let tasks start again."""
+        self._is_replacing = False
+        self._changed.wake()
 
     # -- tasks that hang -------------------------------------------------------------------------------------
 
@@ -312,17 +347,13 @@ class RunningTasks:
         # Threads may outlive their call. They must not continue when a later call resumes the queue.
         return self._core.is_stopped or self._is_told_to_end
 
-    def may_end_pause(self) -> bool:
-        """Return whether a thread can end its pause, because a task has succeeded or the queue is stopped."""
-        return self.judge.stalled_at is None or self.is_stopped()
-
     def may_start_tasks(self) -> bool:
         """Return whether a thread can stop waiting for its turn to take tasks.
 
-        Threads wait while a task that may crash the process runs alone. The wait also ends when the queue is
-        stopped.
+        Threads wait while a task that may crash the process runs alone, and while the worker is replaced.
+        The wait also ends when the queue is stopped.
         """
-        return self._task_running_alone is None or self.is_stopped()
+        return (self._task_running_alone is None and not self._is_replacing) or self.is_stopped()
 
     def is_alone(self, task: Task) -> bool:
         """Return whether a task that must run alone can stop waiting for the other tasks.
@@ -347,7 +378,8 @@ class RunningTasks:
         return False.
         """
         with self._lock:
-            is_admitted = self._task_running_alone is None and not self.is_stopped()
+            is_healthy = not (self._is_replacing or self._failures.is_broken)
+            is_admitted = self._task_running_alone is None and is_healthy and not self.is_stopped()
             if is_admitted:
                 self._tasks.add(task)
                 if task._lost_workers >= RUN_ALONE_AFTER_LOST_WORKERS:
@@ -381,7 +413,7 @@ class RunningTasks:
                 self._abandoned.remove(task)
                 return True
             self._tasks.discard(task)
-            has_waiters = self._task_running_alone is not None or self.is_stopped()
+            has_waiters = self._task_running_alone is not None or self._is_replacing or self.is_stopped()
             if task is self._task_running_alone:
                 self._task_running_alone = None
         if has_waiters:
@@ -427,6 +459,8 @@ class RunningTasks:
         self._settle(task, result)
 
     def _settle(self, task: Task, result: Any) -> None:
+        if isinstance(result, BaseException):
+            result = Raised(result)
         if type(result) is Raised:
             self._on_function_raised(task, result.error)
             release_frames(result.error)

@@ -1,4 +1,4 @@
-"""Receives the outcomes of tasks from user code, and decides between a retry and a dead letter.
+"""Receives the outcomes of tasks from user code, and passes them on to be written.
 
 Any thread may settle a task. It appends the outcome to a deque, which the event loop drains.
 """
@@ -11,28 +11,33 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
-from traceback import walk_tb
 from typing import Any, Final
+from weakref import ref
 
 import msgspec
 
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.producer.transaction_inputs import FinishedTasks
-from raftlog.client.work.counted_retries import judge_task, retry_delay_s
 from raftlog.client.work.dead_letters import (
     format_error,
 )
+from raftlog.client.work.runner import retry_signal
 from raftlog.client.work.work import Output
 from raftlog.errors import (
     Closed,
     DeserializationError,
+    ProcessingFailed,
     RaftlogError,
     TaskLost,
+    TimeLimitExceeded,
     UseAfterFork,
+    WorkerDied,
 )
 from raftlog.queues.context import QueueContext
 from raftlog.queues.encoding import TaskEncoder, check_delay
+from raftlog.queues.failures import Retry
 from raftlog.queues.outcome_records import OutcomeWriter
+from raftlog.queues.outcomes import SMALL_RESULT_BYTES
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, HeldTask, Task
 from raftlog.queues.worker import Worker
@@ -40,15 +45,12 @@ from raftlog.record.runs import Runs
 from raftlog.record.task_records import DONE
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span
-from raftlog.util.visible import redact_secrets, warn_with_traceback
 
 log = logging.getLogger("raftlog.client")
 
+DEATHS_TO_BLAME: Final = 3
+"""A task counts as killing its process after this many lost workers, of which the last ran it alone."""
 _offset_of: Final = attrgetter("offset")
-_TRACEBACK_INTERVAL_S: Final = 60.0
-"""An exception is logged with its traceback if none from the same lines of code was logged in this interval.
-Repetitions get a single line.
-"""
 
 
 class Settler:
@@ -60,6 +62,8 @@ class Settler:
         self.owner: Final = self.writer.owner
         """The identity (topic, group and worker id) under which this process holds tasks."""
         self._context = context
+        self._failures = context.failures
+        self._failures.on_changed = self._on_failures_changed
         self._encoder = TaskEncoder(context)
         self._acknowledgements = self.writer.acknowledgements
         self._pending_outcomes: deque[tuple[Task, Callable[[Task], None] | None]] = deque()
@@ -81,11 +85,9 @@ class Settler:
         the two steps, the next thread schedules the call again.
         """
         # These tasks were garbage-collected without being settled, and will be retried.
-        self._dropped_tasks: deque[HeldTask] = deque()
+        self._dropped_tasks: deque[tuple[HeldTask, ref[TaskReceiver] | None]] = deque()
         self._tasks_with_new_progress: set[Task] = set()
         """Tasks with a progress update that the event loop has not processed yet."""
-        self._logged_tracebacks: set[object] = set()
-        self._tracebacks_expire_at = 0.0
         self._has_warned = False
 
     # -- from any thread -------------------------------------------------------------------------------------
@@ -128,19 +130,16 @@ class Settler:
 
     def finish(self, task: Task, result: Any) -> None:
         """Mark a task as done, with an optional result."""
-        if result is None or not self._context.keeps_results:
-            end = None
-        else:
-            end = partial(self._finish_with_result, self._encoder.serialize_result(result) or b"")
-        if (judge := self._context.judge) is not None and judge.needs_success_reports and not task.is_over:
-            judge.note_success(task)
+        end = None
+        is_certain = True
+        if result is not None and self._context.keeps_results:
+            value = self._encoder.serialize_result(result) or b""
+            end = partial(self._finish_with_result, value)
+            # A large result may still be rejected, so the writer reports its success.
+            is_certain = len(value) <= SMALL_RESULT_BYTES
+        if self._failures.needs_success_reports and is_certain and not task.is_over:
+            self._failures.note_success()
         self._add_outcome(task, end)
-
-    def fail_with_unwritable_result(self, task: Task, error: RaftlogError) -> None:
-        """Dead-letter a task whose work is done, but whose result cannot be written."""
-        if (judge := self._context.judge) is not None:
-            judge.note_unwritable_result(task, error)
-        self.fail(task, error)
 
     def give_back(self, task: Task, delay: Span | None, *, counts: bool) -> None:
         """Return a task to the queue. If ``counts`` is true, count a failed attempt, and dead-letter the task
@@ -149,12 +148,22 @@ class Settler:
         delay = None if delay is None else check_delay(delay)
         if not counts:
             self._add_outcome(task, partial(self.writer.release_task, 0, delay or 0.0))
-        elif task.failed >= self._context.config.retries:
-            self.fail(task, "the task has no retries left")
+        elif not task.is_over:
+            why = RaftlogError("the function has called task.retry(), or the task's transaction has aborted")
+            retry = self._failures.decide_on_request(task, why, delay)
+            self._retry_or_fail(task, why if retry else RaftlogError("the task has no retries left"), retry)
+
+    def _retry_or_fail(self, task: Task, error: BaseException, retry: Retry | None) -> None:
+        if retry is None:
+            self.fail(task, error)
         else:
-            self._context.counts.note_failure("the function has called task.retry()")
-            pause = self._backoff_s(task.failed) if delay is None else delay
-            self._add_outcome(task, partial(self.writer.release_task, 1, pause))
+            self._context.counts.note_failure(format_error(error))
+            self._add_outcome(task, partial(self.writer.retry_task, retry))
+
+    def _on_failures_changed(self) -> None:
+        if not (self._context.is_closed or self._context.is_inherited):
+            with suppress(RuntimeError):  # the event loop is closed
+                self._context.call_soon(self.worker.follow_failures)
 
     def cancelled(self, task: Task) -> None:
         """Release a task whose asyncio task was cancelled. See :meth:`Worker.note_cancelled`."""
@@ -164,10 +173,6 @@ class Settler:
         self.worker.note_cancelled(task)
         self.writer.release_task(0, 0.0, task)
 
-    def _backoff_s(self, failed: int) -> float:
-        """Return the delay before retrying a task that had failed ``failed`` times before this attempt."""
-        return retry_delay_s(self._context.config.retry_delay, failed + 1)
-
     def fail(self, task: Task, why: str | BaseException, dead_letters: str | None = None) -> None:
         """Fail a task permanently and move it to a dead-letter topic."""
         if dead_letters is not None:
@@ -176,57 +181,10 @@ class Settler:
         self._context.counts.note_failure(format_error(error))
         self._add_outcome(task, partial(self.writer.begin_dead_letter, error, dead_letters))
 
-    def raised(self, task: Task, error: Exception) -> None:
+    def raised(self, task: Task, error: BaseException) -> None:
         """Log an exception raised while processing a task, then retry or dead-letter the task."""
-        config = self._context.config
-        # ``delay_s`` is None if the task has no retries left. ``is_counted`` is False if the function has
-        # raised RetryLater.
-        delay_s, is_counted = judge_task(error, task.failed, config.retries, config.retry_delay)
-        # Some failures, such as a call that a service has refused, are *excused*, and use up no attempt.
-        if is_counted and self._release_if_excused(task, error):
-            return
-
-        if not is_counted:
-            log.info("%r is postponed: %s", task, redact_secrets(str(error)))
-        elif self._is_new_traceback(error) or delay_s is None:
-            warn_with_traceback(log, f"{task!r} failed: {format_error(error)}", error)
-        else:
-            log.warning("%r failed: %s", task, format_error(error))
-
-        if delay_s is None:
-            if (judge := self._context.judge) is not None:
-                judge.note_dead_letter(error)
-            self.fail(task, error)
-        else:
-            self._context.counts.note_failure(format_error(error))
-            # Return the task to the queue, with one more failed attempt if this one counts.
-            self._add_outcome(task, partial(self.writer.release_task, int(is_counted), delay_s))
-
-    def _release_if_excused(self, task: Task, error: BaseException) -> bool:
-        """Release a failed task without counting the attempt if the judge excuses it. Return True if so."""
-        judge = self._context.judge
-        if judge is None or (delay_s := judge.excuse(task, error, self._context.config.retry_delay)) is None:
-            return False
-
-        message = f"{task!r} failed, but the attempt is not counted: {format_error(error)}"
-        if self._is_new_traceback(error):
-            warn_with_traceback(log, message, error)
-        else:
-            log.info("%s", message)
-
-        self._context.counts.note_failure(format_error(error))
-        self._add_outcome(task, partial(self.writer.release_task, 0, delay_s))
-        return True
-
-    def _is_new_traceback(self, error: BaseException) -> bool:
-        now = self._context.cluster.runtime.clock_s()
-        if now >= self._tracebacks_expire_at:
-            self._logged_tracebacks = set()
-            self._tracebacks_expire_at = now + _TRACEBACK_INTERVAL_S
-        origin = type(error), *((frame.f_code, line) for frame, line in walk_tb(error.__traceback__))
-        is_new = origin not in self._logged_tracebacks
-        self._logged_tracebacks.add(origin)
-        return is_new
+        error = retry_signal(error) or error
+        self._retry_or_fail(task, error, self._failures.decide(task, error))
 
     def progressed(self, task: Task) -> None:
         """Schedule a report of the task's latest progress to its partition leader."""
@@ -236,12 +194,12 @@ class Settler:
             self._tasks_with_new_progress.add(task)
             self._context.call_soon(self._report_progress, task)
 
-    def dropped(self, task: HeldTask) -> None:
+    def dropped(self, task: HeldTask, passed_by: ref[TaskReceiver] | None) -> None:
         """Retry a task that was garbage-collected without being settled. Safe to call from ``__del__``, at
         any point in any thread.
         """
         if not self._context.is_inherited:
-            self._dropped_tasks.append(task)
+            self._dropped_tasks.append((task, passed_by))
             with suppress(RuntimeError):  # the event loop is closed, so the broker takes the task back
                 self._context.call_soon(self.collect)
 
@@ -254,8 +212,9 @@ class Settler:
         try:
             msgspec.structs.force_setattr(task, "value", serde.deserialize(raw))
         except Exception as error:  # noqa: BLE001  user code may raise anything
-            if not self._release_if_excused(task, error):
-                self.fail(task, DeserializationError(f"cannot deserialise {task!r}: {error!r}", hint=""))
+            unreadable = DeserializationError(f"cannot deserialise {task!r}: {error!r}", hint="")
+            unreadable.__cause__ = error
+            self.raised(task, retry_signal(error) or unreadable)
             return False
         task._raw = raw
         return True
@@ -324,23 +283,36 @@ class Settler:
             self._acknowledgements.done(partition, Runs.of(map(_offset_of, tasks)), newest._term)
         # These tasks were garbage-collected without being settled.
         while self._dropped_tasks:
-            self._retry_dropped(self._dropped_tasks.popleft())
+            self._retry_dropped(*self._dropped_tasks.popleft())
 
-    def _retry_dropped(self, task: HeldTask) -> None:
-        """Retry a task that user code dropped without settling it, by mistake or because it was
-        interrupted.
+    def _retry_dropped(self, task: HeldTask, passed_by: ref[TaskReceiver] | None) -> None:
+        """Retry a task that user code dropped without settling it, by mistake or because it was interrupted.
+
+        ``passed_by`` is the receiver of the loop that has gone on to another task, if one has.
         """
         if task.offset not in self.worker.leases.held.get(task.partition, {}):
             return
-        if not self._has_warned:
+        delay_s = self._failures.delay_s(task.failed + 1)
+        self._acknowledgements.returned(task, task.failed + 1, int(delay_s * 1000))
+
+        topic = self._context.topic
+        advice = "wrap the work in `with task:`, or call task.done()"
+        if passed_by is not None and (receiver := passed_by()) is not None:
+            # The loop would repeat the work of each task for ever.
+            error = ProcessingFailed(
+                f"a loop over queue {topic!r} has dropped the task at {topic}[{task.partition}] offset "
+                f"{task.offset} without settling it, so that task will run again",
+                hint=advice,
+                topic=topic,
+                partition=task.partition,
+                offset=task.offset,
+            )
+            self.worker.interrupt(receiver, error)
+        elif not self._has_warned:
             self._has_warned = True
             log.warning(
-                "a task of %s was dropped without being settled, and will be retried: wrap the work in "
-                "`with task:`, or call task.done()",
-                self._context.topic,
+                "a task of %s was dropped without being settled, and will be retried: %s", topic, advice
             )
-        delay = self._backoff_s(task.failed)
-        self._acknowledgements.returned(task, task.failed + 1, int(delay * 1000))
 
     # -- in a user's transaction -----------------------------------------------------------------------------
 
@@ -384,9 +356,9 @@ class Settler:
     def committed(self, tasks: Sequence[Task]) -> None:
         """Forget these tasks, because the transaction that finishes them has committed."""
         self._context.counts.done += len(tasks)
+        if self._failures.needs_success_reports:
+            self._failures.note_success()
         for task in tasks:
-            if (judge := self._context.judge) is not None and judge.needs_success_reports:
-                judge.note_success(task)
             task._settle()
             if not task.is_lost:
                 self.worker.leases.forget(task.partition, Runs.of((task.offset,)))
@@ -402,29 +374,49 @@ class Settler:
         """Acknowledge tasks whose records no longer exist."""
         self._acknowledgements.done(partition, tasks, newest_term)
 
-    def attempts_exhausted(self, task: Task) -> None:
-        """Dead-letter a task that arrived with no attempts left, and give what is known as the reason."""
-        task._settle()
-        config = self._context.config
-        other_failures = task.failed - task._lost_workers
-        causes = [f"the task's workers died in {task._lost_workers}"] if task._lost_workers else []
-        if other_failures:
-            ending = "failed or exceeded time_limit" if config.time_limit else "failed"
-            causes.append(f"the task {ending} in {other_failures}")
+    def skip_reason(self, task: Task, *, has_timed_out: bool) -> RaftlogError | None:
+        """Return why a task that has failed before must not start again, or None if it may.
 
-        reason = f"no retries are left after {task.failed} attempts (retries={config.retries}): "
+        Its workers could not decide that themselves if they died, or lost the task to its time limit.
+        """
+        rule = self._failures.rule
+        lost = task._lost_workers
+        if has_timed_out:
+            timed_out = TimeLimitExceeded("the task has exceeded time_limit")
+            if rule.names(timed_out):
+                return timed_out
+            self._failures.note_timed_out(task, timed_out)
+        if task.is_suspect and lost >= DEATHS_TO_BLAME:
+            died = WorkerDied(f"{lost} workers died while they processed this task")
+            if rule.names(died):
+                return died
+            log.warning(
+                "%d workers have died while they processed %r. If it is bad, pass %s to skip it",
+                lost,
+                task,
+                rule.skip_argument(died),
+            )
+        if rule.retries is None or task.failed <= rule.retries:
+            return None
+
+        causes = [f"the task's workers died in {lost}"] if lost else []
+        if task.failed > lost:
+            ending = "failed or exceeded time_limit" if self._context.config.time_limit else "failed"
+            causes.append(f"the task {ending} in {task.failed - lost}")
+        reason = f"no retries are left after {task.failed} attempts (retries={rule.retries}): "
+        return RaftlogError(reason + ", and ".join(causes) + " of them")
+
+    def skip_unstarted(self, task: Task, reason: RaftlogError) -> None:
+        """Dead-letter a task for the reason that :meth:`skip_reason` has given."""
+        task._settle()
         task.failed -= 1  # the current attempt never starts, so it is not counted
-        self.writer.begin_dead_letter(RaftlogError(reason + ", and ".join(causes) + " of them"), None, task)
+        self._failures.count_dead_letter(task, reason, is_named=type(reason) is not RaftlogError)
+        self.writer.begin_dead_letter(reason, None, task)
 
     def count_cancellation(self, task: Task) -> None:
         """Retry or dead-letter a task whose previous attempt in this worker was cancelled."""
         why = "the attempt was cancelled, for example by a timeout around `async with task`"
-        log.warning("%r failed: %s", task, why)
-        if task.failed >= self._context.config.retries:
-            self.fail(task, why)
-        else:
-            self._context.counts.note_failure(why)
-            self._add_outcome(task, partial(self.writer.release_task, 1, self._backoff_s(task.failed)))
+        self.raised(task, TimeLimitExceeded(why))
 
     def worker_lost(self, worker: str) -> None:
         """Abort any open transaction of a worker that the broker reported as lost."""

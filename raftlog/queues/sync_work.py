@@ -32,6 +32,7 @@ from raftlog.client.work.runner import (
 from raftlog.errors import Closed, RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
+from raftlog.queues.healing import WorkFunction
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.running import (
     FLUSH_GRACE_S,
@@ -137,7 +138,7 @@ class WorkThreads:
         coroutines: Coroutines | None = None,
     ) -> None:
         self._queue = queue
-        self._fn = fn
+        self._fn = WorkFunction(queue._core.context.topic, fn)
         self._count = count
         self._retries_on_error = retries_on_error
         self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
@@ -154,15 +155,15 @@ class WorkThreads:
         running = self._running
         self._stop_timeout = stop_timeout
         with (
-            running.registered(self, self._fn, None),
+            running.registered(self, self._fn.given, None),
             stopped_by_signals(queue),
             closing(self._coroutines),
             joined_gate(queue._core, queue.stop) as gated,
-            running.judging(),
+            running.following_failures(self._fn.given, until),
             closing(self._first_thread),
         ):
-            if is_constructed_once(self._fn):
-                self._fn = self._construct(self._fn)
+            if is_constructed_once(self._fn.given):
+                self._fn.call = self._construct(self._fn.given)
 
             try:
                 # In a deployment, wait until the program's previous version has stopped.
@@ -309,8 +310,10 @@ class WorkThreads:
         is_abandoned = False
         try:
             while not (is_abandoned or running.is_stopped()):
-                # Wait while a task that may crash the process runs alone.
                 self._wait(running.may_start_tasks, None)
+                if running.claim_replacement():
+                    self._replace()
+                    continue
                 began = monotonic()
                 try:
                     is_abandoned = self._iterate(logs_start=is_first and not running.has_paused)
@@ -342,6 +345,24 @@ class WorkThreads:
             )
         self._wait(self._running.is_stopped, backoff_s)
 
+    def _replace(self) -> None:
+        """Replace the broken worker once its running tasks have ended, unless one of them succeeds."""
+        running = self._running
+        try:
+            self._wait(lambda: running.is_empty() or running.is_stopped(), RUN_ALONE_WAIT_S)
+            if running.begin_replacement():
+                for failures in itertools.count(1):
+                    if running.is_stopped() or (error := self._renew()) is None:
+                        break
+                    self._wait(running.is_stopped, running.note_failed_constructor(error, failures))
+        finally:
+            running.end_replacement()
+
+    def _renew(self) -> BaseException | None:
+        if self._fn.is_async:
+            return self._coroutines.submit(self._fn.renew_async).result()
+        return self._fn.renew()
+
     def _iterate(self, *, logs_start: bool) -> bool:
         """Process tasks one at a time, until the queue is stopped or closed.
 
@@ -367,10 +388,6 @@ class WorkThreads:
                     is_abandoned = running.leave(task)
                 if is_abandoned:
                     return True
-                # A worker whose tasks keep failing takes new ones slowly. A success or a stop ends the pause
-                # early.
-                if pause_s := running.pause_s():
-                    self._wait(running.may_end_pause, pause_s)
         return False
 
     def _run_task(self, task: Task) -> None:
@@ -381,7 +398,7 @@ class WorkThreads:
                 self._queue.flush(RUN_ALONE_WAIT_S)
             if running.is_stopped() or task.is_lost:
                 return
-        work = running.call(self._fn, task)
+        work = running.call(self._fn.call, task)
         if work is not None:
             with suppress(concurrent.futures.CancelledError):
                 self._coroutines.submit(partial(running.watch, task, work)).result()

@@ -32,12 +32,12 @@ async def wait_for_end(core: QueueCore, running: RunningTasks) -> bool:
     """Wait until the tasks that are due now have ended, and return True. Return False if the worker stops.
 
     Raises:
-        ProcessingFailed: the function has never worked, or its service is down.
+        ProcessingFailed: the worker's calls have only failed for too long.
     """
     waiting = core.context.cluster.spawn(_wait_for_due_tasks(core, running))
     try:
         while not (waiting.done() or running.is_stopped()):
-            running.judge.raise_if_stalled(running.longest_running_s)
+            core.context.failures.raise_if_overdue(running.longest_running_s)
             await asyncio.wait([waiting], timeout=_POLL_S)
 
         if waiting.done() and not waiting.cancelled():

@@ -48,6 +48,7 @@ wants to prefetch.
 The factor applies only while the brokers have enough tasks for all workers. Otherwise it is 1.
 """
 _UNSETTLED_TASKS_WARNING_THRESHOLD: Final = 10_000
+_PAUSE_MIN_S: Final = 0.001
 _CANCELLED_MAX: Final = 10_000
 _start_deadline: Final = attrgetter("_start_deadline")
 
@@ -63,10 +64,11 @@ class UnstartedTaskHandler(Protocol):
     def records_removed(self, partition: int, tasks: Runs, newest_term: int) -> None:
         """Acknowledge tasks whose records no longer exist."""
 
-    def attempts_exhausted(self, task: Task) -> None:
-        """Dead-letter a task that has no attempts left, because its workers were lost before they could
-        report a failure.
-        """
+    def skip_reason(self, task: Task, *, has_timed_out: bool) -> RaftlogError | None:
+        """Return why a task that has failed before must not start again, or None if it may."""
+
+    def skip_unstarted(self, task: Task, reason: RaftlogError) -> None:
+        """Dead-letter a task that must not start again."""
 
     def count_cancellation(self, task: Task) -> None:
         """Retry or dead-letter a task whose previous attempt in this worker was cancelled."""
@@ -118,6 +120,8 @@ class Worker:
         self._is_stopped = False
         # This is set while too many bytes of results are waiting to be written. No task starts meanwhile.
         self._has_too_many_unwritten_results = False
+        self._pause_timer: asyncio.TimerHandle | None = None
+        """Ends the pause during which no task starts, because all calls are failing."""
         self._has_warned_of_unsettled = False
         self._stuck_timer: asyncio.TimerHandle | None = None
         """Timer that checks for threads that are stuck on a slow task, in order to take back their prefetched
@@ -144,6 +148,10 @@ class Worker:
             receiver.wake()
             return
         if self._is_stopped:
+            receiver.wake()
+            return
+        if self._context.failures.error is not None:
+            receiver.error = self._context.failures.error
             receiver.wake()
             return
 
@@ -189,7 +197,7 @@ class Worker:
         start as soon as they are delivered.
         """
         config = self._context.config
-        return CHUNK_MAX if config.retries and not (config.rate_limit or config.key_rate_limit) else 1
+        return CHUNK_MAX if config.retries != 0 and not (config.rate_limit or config.key_rate_limit) else 1
 
     @property
     def is_outdated(self) -> bool:
@@ -222,6 +230,46 @@ class Worker:
             self._hand_out()
             self._give_back_surplus()
             self._fetcher.update()
+
+    def follow_failures(self) -> None:
+        """Pause or resume taking tasks, or stop at ``failures_max``, as the worker's failures now require."""
+        if self._is_closed:
+            return
+        failures = self._context.failures
+        was_paused = self._pause_timer is not None
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+            self._pause_timer = None
+        if (pause_s := failures.paused_until - self._clock_s()) > 0:
+            self._pause_timer = self._loop.call_later(max(pause_s, _PAUSE_MIN_S), self.follow_failures)
+
+        if self._pause_timer is not None or failures.error is not None:
+            self._take_back_all_chunks()
+        elif not was_paused:
+            return
+        if failures.error is not None:
+            self.fail(failures.error)
+        self._hand_out()
+        self._give_back_surplus()
+        self._fetcher.update()
+
+    @property
+    def _starts_nothing(self) -> bool:
+        """Whether no task may start for now, because of unwritten results or because of failures."""
+        return (
+            self._has_too_many_unwritten_results
+            or self._pause_timer is not None
+            or self._context.failures.error is not None
+        )
+
+    def interrupt(self, receiver: TaskReceiver, error: RaftlogError) -> None:
+        """Make one receiver raise an error instead of starting its next task."""
+        if self._is_closed:
+            return
+        receiver.error = receiver.error or error
+        self.cancel_wait(receiver)
+        self.put_back(receiver.chunk)
+        receiver.wake()
 
     def stop(self) -> None:
         """Stop taking tasks, release the unstarted ones, and wake all waiting receivers without giving them
@@ -257,8 +305,7 @@ class Worker:
 
     def _hand_out(self) -> None:
         """Distribute the fetched tasks evenly among the receivers that are waiting."""
-        # No tasks start while too many bytes of results are waiting to be written.
-        if self._has_too_many_unwritten_results:
+        if self._starts_nothing:
             return
 
         ready = self._fetched_tasks
@@ -404,7 +451,7 @@ class Worker:
 
         Nothing is prefetched while the worker holds a task that may have crashed its previous worker.
         """
-        if self._has_too_many_unwritten_results or self._is_stopped:
+        if self._starts_nothing or self._is_stopped:
             return -len(self._fetched_tasks)
         wanted = sum(receiver.wanted for receiver in self._waiting)
         # Tasks that await their leader's confirmation will go to these receivers.
@@ -412,7 +459,7 @@ class Worker:
         return for_waiting + self._prefetch_target() - len(self._fetched_tasks)
 
     def _prefetch_target(self) -> int:
-        if self.leases.held_failed_count or self._has_too_many_unwritten_results or self._is_stopped:
+        if self.leases.held_failed_count or self._starts_nothing or self._is_stopped:
             return 0
         ahead = 0
         for receiver_ref in list(self._receivers):
@@ -449,7 +496,7 @@ class Worker:
         # A queue's *life* changes when it is reset, and labels its results.
         self.leases.queue_lives[row.partition] = row.life
         lost_workers = dict(row.lost_workers)
-        retries = self._context.config.retries
+        timed_out = Runs.unpack(row.timed_out)
         received_offsets: list[int] = []
         term = -1
 
@@ -504,12 +551,13 @@ class Worker:
                 wait_ms = self._due_ms_of(task) - now_ms if record.headers else 0
                 if wait_ms > 0:
                     self._owner.release_unstarted(task, wait_ms)
-                elif failed_attempts > retries:
-                    # The task has arrived with no attempts left, for example because its last worker died. It
-                    # becomes a dead letter without running. Report it as started anyway, because the leader
+                elif failed_attempts and (
+                    reason := self._owner.skip_reason(task, has_timed_out=offset in timed_out)
+                ):
+                    # The task becomes a dead letter without running. Report it as started, because the leader
                     # redelivers unstarted tasks, and might do so while the dead letter is being written.
                     self.leases.reports.begin([task], self._on_start_reported)
-                    self._owner.attempts_exhausted(task)
+                    self._owner.skip_unstarted(task, reason)
                 else:
                     self._fetched_tasks.append(task)
 
@@ -571,7 +619,7 @@ class Worker:
         self._is_closed = True
         self.leases.reports.close()
         self.leases.marks.close()
-        for timer in (self._stuck_timer, self._backlog_timer):
+        for timer in (self._stuck_timer, self._backlog_timer, self._pause_timer):
             if timer is not None:
                 timer.cancel()
         self.fail(Closed("the queue is closed"))

@@ -22,7 +22,7 @@ from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResu
 
 from raftlog import Log, Queue, TaskStatus
 from raftlog.api.extension import FLUSH_GRACE_S, RUNNING
-from raftlog.errors import ConfigError, RequestTimeout, TaskCancelled, TaskFailed
+from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout, TaskCancelled, TaskFailed
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
 from raftlog.serve.settings import TaskQueueConfig
@@ -138,6 +138,9 @@ class TaskQueue(TaskProcessorAdapter):
             results=self._settings.results,
             time_limit=self._settings.time_limit,
             retries=max(self._retries, LOST_WORKERS_MAX),
+            # Handlers follow ``max_retries``. These two concern results that cannot be written.
+            dead_letter_on=InvalidRecord,
+            failures_max=None,
             dead_letters=self._config.failed_task_queue_name,
             private_ids=self._is_version_2,
             **order,

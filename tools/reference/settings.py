@@ -8,7 +8,6 @@ from typing import Final
 
 from raftlog import kafka_settings
 from raftlog.config import (
-    FAILURES_MAX,
     BrokerConfig,
     ConsumerConfig,
     ProcessConfig,
@@ -48,11 +47,11 @@ _DERIVED_DEFAULTS: Final = {
     ("consumer", "on_lost"): "the value of `on_revoked`",
     ("process", "batch_records"): "not set",
     ("process", "dead_letters"): "the name of the source topic, followed by `.dead`",
-    ("process", "failures_max"): f"{FAILURES_MAX} if the function is a class, or if you use `batch_size`, "
-    "more than one thread, `state`, `event_time` or `workers=(min, max)`. Otherwise, there is no limit",
+    ("process", "failures_max"): "a limit that depends on the other settings",
     ("process", "retries"): "not set",
     ("process", "transactional_id"): "a new id at each start",
     ("queue", "dead_letters"): "the name of the queue, followed by `.dead`",
+    ("queue", "failures_max"): "a limit that depends on the other settings",
     ("queue", "result_serde"): "the value of `serde`",
     ("queue", "retries"): "not set",
     ("broker", "tls_ca_file"): "the cluster's own certificate authority",

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Protocol
 
@@ -294,10 +294,10 @@ class TaskQueue:
                 deliveries.set_ordering(ordering)
             self.wake()
 
-    def with_stored_order(self, settings: StoredSettings) -> StoredSettings:
-        """Return these settings with the queue's ``order``, if it has stored any settings."""
+    def with_stored(self, settings: StoredSettings, names: Container[str]) -> StoredSettings:
+        """Return these settings with the queue's values for the given names, if it has stored any."""
         self._load_settings()
-        return settings if self.settings is None else replace(settings, order=self.settings.order)
+        return settings if self.settings is None else settings.keeping(names, self.settings)
 
     def would_store(self, settings: StoredSettings, *, replaces: bool) -> bool:
         """Return whether :meth:`configure` would put these settings in place of the current ones."""
@@ -1182,4 +1182,5 @@ def _taken_row(queue: Deliveries, given: DeliveredTasks, length: int) -> TakenTa
         is_suspect=given.is_suspect,
         life=queue.life,
         lost_workers=given.lost_workers,
+        timed_out=given.timed_out,
     )

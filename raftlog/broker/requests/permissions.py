@@ -643,7 +643,21 @@ def _filter_queues(
     dead = [
         row for row in response.dead if all(map(user.sees_topic_id, (row.topic_id, row.dead_letter_topic_id)))
     ]
-    return queues.DescribeQueuesResponse(rows, response.tasks if rows else [], dead)
+    tasks = response.tasks if rows else []
+
+    def may_read(row: queues.QueueRow) -> bool:
+        topic = user.image.topic_by_id(row.topic_id)
+        return topic is not None and user.allows(READ, Resource.TOPIC, topic.name)
+
+    def reduced(failure: queues.TaskFailure) -> queues.TaskFailure:
+        """Reduce an error to its type, since its message may quote the task."""
+        return replace(failure, error=error_type_of(failure.error))
+
+    # The tasks all belong to one topic.
+    if tasks and not may_read(rows[0]):
+        tasks = [replace(task, failure=task.failure and reduced(task.failure)) for task in tasks]
+    rows = [row if may_read(row) else replace(row, failures=list(map(reduced, row.failures))) for row in rows]
+    return queues.DescribeQueuesResponse(rows, tasks, dead)
 
 
 def _filter_schedules(

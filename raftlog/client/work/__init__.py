@@ -1,9 +1,9 @@
 """What ``queue.work`` and ``log.process`` have in common: calling the user's code, and handling its failures.
 
-Start reading at ``runner``, which makes every call of the user's function. ``retry_later`` lets that function
-postpone a record, and ``counted_retries`` computes the backoff after a failure. ``network_errors`` recognizes
-the exceptions of unreachable services, and ``patience`` limits how long a worker excuses failures.
-``dead_letters`` builds the dead letter for a record that keeps failing, and ``retries`` names the topics
+Start reading at ``runner``, which makes every call of the user's function. ``failure_rule`` says what
+becomes of a call that fails, and ``retry_later`` lets the function postpone a record. ``failure_streak``
+measures for how long a worker's calls have only failed.
+``dead_letters`` builds the dead letter for a record that is skipped, and ``retries`` names the topics
 through which dead letters are retried. ``work`` defines outputs, and the arguments and counters of a
 processor's workers. ``registry`` remembers which code is running in this process.
 

@@ -1,6 +1,6 @@
 """Builds dead letters and manages dead-letter topics.
 
-A *dead letter* is a copy of a record for which the user's function keeps raising, with headers that say why.
+A *dead letter* is a copy of a record that the program has said to skip, with headers that say why.
 
 It must be possible to dead-letter any record, since a rejection by the dead-letter topic would stop every
 worker that reaches that record. If a dead letter is too large, the topic's size limit is therefore raised. If

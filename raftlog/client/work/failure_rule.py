@@ -14,40 +14,25 @@ from typing import Final
 from raftlog.client.work.retry_later import retry_after_s
 from raftlog.client.work.runner import retry_signal
 from raftlog.errors import (
+    AlreadyCommitted,
     DeserializationError,
     InvalidRecord,
     RecordTooLarge,
     SerializationError,
 )
-
-FIRST_RECORD_DELAY_S: Final = 0.1
-"""The bound of the random delay after a record's first failure in ``log.process``."""
-FIRST_TASK_DELAY_S: Final = 1.0
-"""The bound of the random delay after a task's first failure."""
-BACKOFF_MAX_S: Final = 60.0
-"""The bound of the random delay doubles with each failure, up to this value."""
-DELAY_MAX_S: Final = 3600.0
-"""The longest delay that a ``Retry-After`` header or the doubling of ``retry_delay`` can cause."""
+from raftlog.util.backoff import DELAY_MAX_S, FIRST_RECORD_DELAY_S, backoff_s, retry_delay_s
 
 _CONVERSION_ERRORS: Final = (DeserializationError, SerializationError)
 _ERRORS_OF_VALUES: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
 """The exceptions with which a serializer or a deserializer blames its argument."""
 
 
-def backoff_s(failures: int, first_s: float, random: Random) -> float:
-    """Return a random delay after this many failures. Its bound doubles from ``first_s`` up to a minute."""
-    bound_s = min(_doubled(first_s, failures), BACKOFF_MAX_S)
-    return random.uniform(bound_s / 2, bound_s)
+def is_attempt(error: BaseException) -> bool:
+    """Return whether a failed call counts as an attempt of its record.
 
-
-def retry_delay_s(first_s: float, failures: int) -> float:
-    """Return the delay after this many failures if the setting ``retry_delay`` is ``first_s``."""
-    return min(_doubled(first_s, failures), max(first_s, DELAY_MAX_S))
-
-
-def _doubled(first_s: float, failures: int) -> float:
-    doublings = min(max(failures - 1, 0), 1000)  # The limit keeps the power from overflowing.
-    return first_s * 2.0**doublings
+    AlreadyCommitted does not, because it reports on the transaction of an earlier call.
+    """
+    return retry_signal(error) is None and not isinstance(error, AlreadyCommitted)
 
 
 def is_invalid_record(error: BaseException) -> bool:
@@ -99,7 +84,7 @@ class FailureRule:
 
     def names(self, error: BaseException) -> bool:
         """Return whether ``dead_letter_on`` covers an exception, or all exceptions of a group."""
-        if not self.dead_letter_on or retry_signal(error) is not None:
+        if not (self.dead_letter_on and is_attempt(error)):
             return False
         return isinstance(error, self.dead_letter_on) or all(map(self._names_one, _leaves_of(error)))
 
@@ -112,7 +97,7 @@ class FailureRule:
 
     def gives_up(self, error: BaseException, attempts: int) -> bool:
         """Return whether a record gets no further call, now that it has failed ``attempts`` times."""
-        if retry_signal(error) is not None:
+        if not is_attempt(error):
             return False
         return self.names(error) or (self.retries is not None and attempts > self.retries)
 
@@ -138,7 +123,7 @@ class FailureRule:
 
         The argument keeps the classes that the program names already.
         """
-        if retry_signal(error) is not None:
+        if not is_attempt(error):
             return None
         missing = [_class_to_name(leaf) for leaf in _leaves_of(error) if not self._names_one(leaf)]
         names = list(dict.fromkeys(map(_source_name_of, (*self.dead_letter_on, *missing))))

@@ -11,10 +11,11 @@ from typing import Final
 
 import msgspec
 
-from raftlog.client.work.failure_rule import FIRST_RECORD_DELAY_S, backoff_s, is_invalid_record
+from raftlog.client.work.failure_rule import is_invalid_record
 from raftlog.client.work.runner import retry_signal
 from raftlog.config import ProcessConfig, QueueConfig
-from raftlog.errors import WorkerDied
+from raftlog.errors import ProcessingFailed, WorkerDied
+from raftlog.util.backoff import FIRST_RECORD_DELAY_S, backoff_s
 
 GIVE_UP_S: Final = 180.0
 """A run with ``until`` raises once a worker's calls have only failed for this long."""
@@ -29,10 +30,16 @@ NEW_CALL_PAUSE_MAX_S: Final = 10.0
 
 Only a new record can show that the failing ones are at fault, so this is shorter than their own delay.
 """
+_FAILURES_WITHOUT_PAUSE: Final = 5
+"""This many new records may fail in a row without a pause, so that a few bad ones slow nothing down."""
 NAMED_FAILURES_MAX: Final = 1_000
 """The default of ``failures_max`` for the dead letters that ``dead_letter_on`` makes."""
 EXHAUSTED_FAILURES_MAX: Final = 100
 """The default of ``failures_max`` for the dead letters that ``retries`` makes."""
+
+
+class NeedsNewProcess(ProcessingFailed):
+    """A worker has ended so that it gets a new process. Whatever has started the worker catches this."""
 
 
 class StreakHistory(msgspec.Struct, frozen=True):
@@ -70,6 +77,7 @@ class FailureStreak:
 
         self._random = random
         self._was_delay_requested = False
+        self._new_failures = 0
         self._failed_rounds = 0
         """How many times in a row the new records have failed after a pause."""
         self._broken_since: float | None = None
@@ -86,13 +94,13 @@ class FailureStreak:
     def _end(self) -> None:
         self.began_at = self._broken_since = None
         self._rested_since = math.inf
-        self._replacements = self._failed_rounds = 0
+        self._replacements = self._new_failures = self._failed_rounds = 0
         self.new_calls_at = 0.0
 
     def note_dead_letter(self, now: float) -> None:
         """Note that the worker has got past a record, although that does not show that its calls work."""
         self.began_at = None
-        self._failed_rounds = 0
+        self._new_failures = self._failed_rounds = 0
         self.new_calls_at = 0.0
         self.note_rest(now)
 
@@ -122,10 +130,11 @@ class FailureStreak:
         elif self._broken_since is None:
             self._broken_since = now
 
+        self._new_failures += is_new
         # Calls that were already running during the pause belong to the round that has caused it.
-        if is_new and now >= self.new_calls_at:
+        if is_new and self._new_failures > _FAILURES_WITHOUT_PAUSE and now >= self.new_calls_at:
             self._failed_rounds += 1
-            pause_s = backoff_s(self._failed_rounds, FIRST_RECORD_DELAY_S / 8, self._random)
+            pause_s = backoff_s(self._failed_rounds, FIRST_RECORD_DELAY_S, self._random)
             self.new_calls_at = now + min(pause_s, NEW_CALL_PAUSE_MAX_S)
 
     @property

@@ -13,7 +13,7 @@ from itertools import count
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from raftlog.client.work.failure_rule import FailureRule, backoff_s
+from raftlog.client.work.failure_rule import FailureRule, is_attempt
 from raftlog.client.work.failure_streak import DeadLetterLimit, FailureStreak, StreakHistory
 from raftlog.client.work.retry_later import retry_after_s
 from raftlog.client.work.runner import retry_signal
@@ -21,6 +21,7 @@ from raftlog.client.work.work import Work
 from raftlog.processing.item import CallId, Item, call_id
 from raftlog.record.types import Record
 from raftlog.record.worker_status import Frames
+from raftlog.util.backoff import backoff_s
 
 _REMEMBERED_CALLS_MAX: Final = 20_000
 """The attempts of this many calls are remembered. Another worker may have finished the oldest of them."""
@@ -145,7 +146,7 @@ class FailurePolicy:
             call = self._calls[identity] = FailingCall(item.record, now, attempts)
 
         call.attempts = max(call.attempts, item.attempts)
-        if retry_signal(error) is None:
+        if is_attempt(error):
             call.attempts += 1
         item.attempts = call.attempts
         call.error = error

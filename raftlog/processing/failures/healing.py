@@ -14,19 +14,16 @@ from random import Random
 from typing import Final
 
 from raftlog.client.work.dead_letters import format_error
-from raftlog.client.work.failure_rule import FIRST_TASK_DELAY_S, backoff_s
+from raftlog.client.work.failure_streak import NeedsNewProcess
 from raftlog.client.work.runner import release_frames
 from raftlog.client.work.work import Work
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.failure_report import FailureReport, reason_of
+from raftlog.util.backoff import FIRST_TASK_DELAY_S, backoff_s
 
 log = logging.getLogger("raftlog.client")
-
-
-class NeedsNewProcess(ProcessingFailed):
-    """A worker has ended so that its supervisor replaces it. This error never reaches the user."""
 
 
 class Healer:

@@ -50,6 +50,7 @@ class _RetryQueue:
             group=work.group,
             retries=work.task_retries,
             dead_letter_on=work.config.dead_letter_on,
+            failures_max=None,
             dead_letters=work.config.dead_letters or dead_letter_topic_for(source),
             order="none" if work.config.order == "none" else "key",
             # With order="partition", the worker's own source is not a queue, so it has no task results.

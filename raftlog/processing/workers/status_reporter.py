@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
+from raftlog.client.work.failure_streak import NeedsNewProcess
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import PermissionDenied, ProcessingFailed, RaftlogError
 from raftlog.net.rpc_processors import ReportWorkerRequest
@@ -27,7 +28,6 @@ from raftlog.processing.calling.call_watch import CallTotals
 from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.failures.failure_report import reason_of
-from raftlog.processing.failures.healing import NeedsNewProcess
 from raftlog.record.time_status import TimeStatus
 from raftlog.record.worker_status import (
     FAILED,

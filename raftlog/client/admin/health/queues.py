@@ -8,10 +8,10 @@ from typing import Final
 
 from raftlog.client.admin.descriptions import QUEUE_PROTOCOL
 from raftlog.client.admin.health.groups import TROUBLE_MAX_S
-from raftlog.client.admin.health.phrases import counted, format_names
+from raftlog.client.admin.health.phrases import counted, format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
-from raftlog.client.admin.queues import WORKERS, QueueDescription
+from raftlog.client.admin.queues import WORKERS, FailingTaskDescription, QueueDescription
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
 from raftlog.record.worker_status import FINISHED, LOST
 from raftlog.util.commands import shell_command
@@ -74,39 +74,54 @@ def _queues_of_ended_processors(survey: Survey) -> set[tuple[str, str]]:
     }
 
 
-def failing_workers(survey: Survey) -> Iterator[Problem]:
-    """Report queues with a worker whose calls have all failed for a minute.
+def failing_tasks(survey: Survey) -> Iterator[Problem]:
+    """Report queues with a task that has been failing for a minute, and the schedules that such tasks block.
 
-    Such a worker may not count its failures, and then there are no dead letters that would reveal it.
+    Such a task never becomes a dead letter by default, so nothing else would reveal it.
     """
     for queue in survey.queues:
-        failing = {name: seconds for name, seconds in queue.failing_s.items() if seconds >= TROUBLE_MAX_S}
-        if not (failing and queue.size):
-            continue
-        names = format_names([visible(name) for name in sorted(failing)])
-        duration = format_rounded_duration(min(failing.values()))
-        inspect_command = survey.command("raftlog queues describe", queue.topic, group=queue.group)
-        yield Problem(
-            "queue",
-            "attention",
-            f"queue {visible(queue.topic)} of group {visible(queue.group)} has "
-            f"{counted(len(failing), 'worker')} whose calls have all failed for {duration}: {names}",
-            f"fix the error in the worker's log; {_advice_on_bad_tasks(queue)}; see {inspect_command}",
-        )
+        # A task that is only postponed waits at its program's request, unless all calls are.
+        broken = sorted(name for name, seconds in queue.failing_s.items() if seconds >= TROUBLE_MAX_S)
+        old = [task for task in queue.failing_tasks if task.failing_s >= TROUBLE_MAX_S]
+        reported = [task for task in old if task.skip_argument is not None or broken]
+        name = f"queue {visible(queue.topic)} of group {visible(queue.group)}"
+        if reported:
+            yield _failing_task_problem(name, queue, reported[0], broken)
+
+        # The key of a scheduled task is the schedule's name, so it holds up the later ones.
+        if (queue.settings or {}).get("order") == "key":
+            for task in old:
+                if task.schedule is not None:
+                    yield Problem(
+                        "queue",
+                        "attention",
+                        f"schedule {visible(task.schedule)} is blocked in {name}, because "
+                        + _describe_failure(queue, task),
+                        _remedy_for(task),
+                    )
 
 
-def _advice_on_bad_tasks(queue: QueueDescription) -> str:
-    from raftlog.config import QueueConfig  # Building the models would slow the start of every command.
+def _failing_task_problem(
+    name: str, queue: QueueDescription, task: FailingTaskDescription, broken: list[str]
+) -> Problem:
+    what = f"{name} has {counted(max(queue.failed, 1), 'failing task')}: {_describe_failure(queue, task)}"
+    if broken:
+        what += f"; all calls of {format_names([visible(worker) for worker in broken])} fail"
+    return Problem("queue", "attention", what, _remedy_for(task))
 
-    default = QueueConfig.model_fields["retries"].default
-    retries = (queue.settings or {}).get("retries", default)
-    if retries != default:
-        return f"a bad task becomes a dead letter after {counted(retries + 1, 'attempt')}"
-    # The stored settings do not say whether a worker has passed this value, or has left it out.
+
+def _describe_failure(queue: QueueDescription, task: FailingTaskDescription) -> str:
     return (
-        "if the workers were started without `retries`, and the tasks are bad or name dead hosts, pass "
-        "retries=3, which makes dead letters of them"
+        f"{visible(queue.topic)}[{task.partition}] offset {task.offset} has been failing for "
+        f"{format_rounded_duration(task.failing_s)}{in_brackets(task.error)}"
     )
+
+
+def _remedy_for(task: FailingTaskDescription) -> str:
+    remedy = "fix the cause, and the workers retry the task by themselves"
+    if task.skip_argument is None:
+        return remedy
+    return f"{remedy}; if the task is bad, pass {visible(task.skip_argument)}"
 
 
 def dead_letters(survey: Survey) -> Iterator[Problem]:

@@ -69,7 +69,7 @@ RULES: Final[tuple[Rule, ...]] = (
     groups.backlogs,
     groups.lagging_groups,
     queues.blocked_queues,
-    queues.failing_workers,
+    queues.failing_tasks,
     topics.unprotected_queues,
     topics.mixed_partitioners,
     queues.dead_letters,
