@@ -177,27 +177,28 @@ class ProcessSettings(TypedDict, total=False):
     """Settings, as in :class:`raftlog.config.ProcessConfig`:
 
     - semantics = 'exactly-once': The delivery semantics.
-    - retries = ...: If you set this, a record becomes a dead letter after this many retries, even during an
-      outage. If you omit it, the worker waits out outages, and retries a bad record at least three times.
-      With "at-most-once", omitting it means no retries, because each call may have side effects.
+    - dead_letter_on = (): The exception classes for which a record becomes a dead letter at once, without
+      retries. See ``raftlog.errors`` for InvalidRecord, TimeLimitExceeded and WorkerDied.
+    - retries = None: If set, a record becomes a dead letter after this many retries, even during an outage.
+      By default, a call is repeated until it succeeds. ``on_error="raise"`` implies three retries, and "at-
+      most-once" none.
     - retry_delay = None: The delay in seconds before a failed record is retried. It doubles with each retry,
-      but does not grow beyond an hour. By default, the first retries take a tenth of a second in all, and
-      those in an outage are up to 5 s apart. After the third retry, this setting is the interval of the
-      attempts in an outage. With one thread and the default order, no other record is processed during the
+      but does not grow beyond an hour. By default, the delay is random, and its bound doubles from 0.1
+      seconds to one minute. With one thread and the default order, no other record is processed during the
       delay.
     - rate_limit = None: The maximum number of records per second for which the function is called, across all
       workers. With ``order="partition"``, each worker gets the share of the partitions that it owns.
     - time_limit = None: The number of seconds after which a call counts as failed. An ``async`` function is
       then cancelled. A regular function keeps its thread until it returns, and its result is ignored.
-    - on_error = 'dead-letters': What to do with a record on which the function still raises after all
-      retries, or whose outputs are rejected. With "dead-letters", the record goes to the dead-letter topic.
-      With "raise", the worker stops at that record, and ``wait()`` raises ProcessingFailed.
+    - on_error = 'dead-letters': What to do with a record that has used up its ``retries``. With "dead-
+      letters", the record goes to the dead-letter topic. With "raise", the worker stops at that record, and
+      ``wait()`` raises ProcessingFailed.
     - order = 'partition': How the work is divided. With "partition", the workers divide the partitions, and
       each partition's records are processed in order. With "none", they divide the records, so there can be
       any number of workers. "key" is like "none", but records with the same key are processed one at a time,
       in order.
-    - dead_letters = None: The dead-letter topic, for records on which the function still raises after all
-      retries. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
+    - dead_letters = None: The dead-letter topic, for the records that ``dead_letter_on`` or ``retries``
+      skips. Defaults to the source's name with ".dead" appended. The topic is created if it does not exist.
       The headers ``dead.topic``, ``dead.partition``, ``dead.offset``, ``dead.group``, ``dead.attempts``,
       ``dead.error`` and ``dead.kind`` give the origin and the reason. The worker raises the topic's
       ``max_message_bytes`` if necessary. If a record is still too large, it omits the key and the value, and
@@ -209,16 +210,15 @@ class ProcessSettings(TypedDict, total=False):
       is more, and 10,000 for a window with named aggregates. During a commit, a worker may already call the
       function for one further batch.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
-      result for each. A result that is an exception makes its record a dead letter.
+      result for each. A result that is an exception counts as raised for its record.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
     - fn_constructor_args = (): The positional arguments from which each worker constructs ``fn``, if that is
       a class.
     - fn_constructor_kwargs = {}: The keyword arguments from which each worker constructs ``fn``, if that is a
       class.
-    - failures_max = ...: If you set this, a worker does not wait out outages, and exits after this many
-      consecutive records have failed. The default is 10 with a class, ``batch_size``, ``threads``, ``state``,
-      ``event_time`` or ``workers=(min, max)``, but applies only once a worker does not wait, as with
-      ``retries`` or ``until``. None turns off the exit, and the search for records that kill the process.
+    - failures_max = ...: A worker stops after this many dead letters in a row. None means no limit. The
+      default is 1,000 for those of ``dead_letter_on``. For those of ``retries``, it is 10 with a class,
+      ``batch_size``, ``threads``, ``state``, ``event_time`` or ``workers=(min, max)``, and otherwise 100.
     - value_deserializer = None: Converts each record's value from bytes before the function receives it: a
       function, or a serde from ``raftlog.serde``.
     - value_serializer = None: Converts the values that the function returns to bytes. A list is then one
@@ -246,7 +246,8 @@ class ProcessSettings(TypedDict, total=False):
     """
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"]
-    retries: int | EllipsisType
+    dead_letter_on: type[BaseException] | Sequence[type[BaseException]]
+    retries: int | None
     retry_delay: Span | None
     rate_limit: float | str | None
     time_limit: Span | None
@@ -284,11 +285,16 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
     - serde = None: Converts tasks and results to and from bytes. Pass a serde from ``raftlog.serde``, or an
       object with ``serialize`` and ``deserialize``. By default, tasks and results are written as by a
       producer, and read as bytes.
-    - retries = ...: If you set this, a task becomes a dead letter after this many retries, whatever made it
-      fail. If you omit it, a task gets three retries, but ``queue.work`` counts neither refused calls nor the
-      failures of code that has never worked. A stored value other than 3 counts as set.
+    - retries = ...: If set, a task becomes a dead letter after this many retries, even during an outage. By
+      default, a task is retried until it succeeds. Pass None to clear a value that the queue has stored.
     - retry_delay = ...: The delay in seconds before a failed task is retried. It doubles with each retry, but
-      does not grow beyond an hour. If nothing else determines the value, it is 1.0.
+      does not grow beyond an hour. By default, the delay is random, and its bound doubles from one second to
+      one minute.
+    - dead_letter_on = (): The exception classes for which a task becomes a dead letter at once, without
+      retries. See ``raftlog.errors`` for InvalidRecord, TimeLimitExceeded and WorkerDied.
+    - failures_max = ...: A worker stops after this many dead letters in a row. The default is 1,000 for those
+      of ``dead_letter_on``, and 100 for those of ``retries``. ``task.fail()`` never counts. None means no
+      limit.
     - time_limit = ...: The number of seconds after which a task counts as failed and is delivered to another
       worker. By default, a worker keeps its tasks for as long as it is alive.
     - dead_letters = ...: The dead-letter topic, for tasks that fail permanently. Defaults to the queue's name
@@ -316,8 +322,10 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
 
     group: str | EllipsisType
     serde: Deserializes[ValueT] | None
-    retries: int | EllipsisType
-    retry_delay: Span | EllipsisType
+    retries: int | EllipsisType | None
+    retry_delay: Span | EllipsisType | None
+    dead_letter_on: type[BaseException] | Sequence[type[BaseException]]
+    failures_max: int | EllipsisType | None
     time_limit: Span | EllipsisType | None
     dead_letters: str | EllipsisType | None
     order: Literal["none", "key", "priority"] | EllipsisType

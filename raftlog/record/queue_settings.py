@@ -41,7 +41,7 @@ class StoredSettings(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, config: object) -> StoredSettings:
         """Return the settings of a ``QueueConfig`` that are stored with the queue."""
-        return cls(*(getattr(config, name) for name in STORED_NAMES), stores_defaults=False)
+        return cls(**{name: getattr(config, name) for name in STORED_NAMES}, stores_defaults=False)
 
     def values(self) -> dict[str, Any]:
         """Return the settings by name, without the revision."""

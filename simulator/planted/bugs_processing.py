@@ -36,30 +36,11 @@ def _in_outage(name: str, module: str, old: str, new: str, trouble: Trouble, **c
 
 PROCESSING: Final = (
     _in_outage(
-        "the success that ends an outage condemns the records that failed in it",
-        "failures.judges",
-        "suspect.had_witness = suspect.witnessed.number",
-        "return True",
+        "a record is skipped although the program has not named its error",
+        "calling.call_outcomes",
+        "if policy.rule.gives_up(error, call.attempts) or not self._may_repeat_calls:",
+        "if call.attempts > 3 or policy.rule.gives_up(error, call.attempts):",
         Trouble(outage_s=4.0),
-    ),
-    Mutation(
-        "any number of records in an outage counts as a few lone ones",
-        "raftlog.client.work.patience",
-        "LONE_RECORDS_MAX: Final = 5",
-        "LONE_RECORDS_MAX: Final = 5000",
-        ("client crash",),
-        _ALONE
-        | {
-            "processors": ProcessorsProfile(trouble=Trouble(outage_s=30.0, kind="rejected output")),
-            "producers": 1,
-        },
-    ),
-    _in_outage(
-        "a rejected output counts as the success of its call",
-        "calling.output_check",
-        "for output in outputs:",
-        "for output in ():",
-        Trouble(outage_s=4.0, kind="rejected output"),
     ),
     _in_outage(
         "a call that has exceeded its time limit counts as a call without outputs",

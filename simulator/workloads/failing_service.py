@@ -9,13 +9,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final, Literal
 
-from raftlog.client.work.dead_letters import dead_letter_headers
 from raftlog.client.work.work import Output
-from raftlog.processing.failures.judges import LONE_AT_END_S
 from raftlog.record.types import Record
 
-LONE_RECORDS_MAX: Final = 5
-"""The limit that the manual states. If it were imported, a bug in the product's limit would excuse itself."""
 TIME_LIMIT_S: Final = 1.0
 HANGS_EVERY: Final = 31
 """If a record's number is a multiple of this, the first call for the record hangs."""
@@ -31,7 +27,6 @@ class Trouble:
     begins_at_record: int = 30
     """The outage begins when the function is first called for a record with at least this number."""
     kind: Literal["raises", "returns an exception", "rejected output"] = "raises"
-    """The exception that is raised looks like a network failure, and the one that is returned does not."""
     hangs: bool = False
     """Whether some calls hang. Stateful functions never hang, because that would block the simulation's event
     loop.
@@ -39,7 +34,7 @@ class Trouble:
 
 
 class FailingService:
-    """Decides which calls fail, and which good records the workers are allowed to treat as bad.
+    """Decides which calls fail.
 
     Args:
         trouble: what goes wrong, or None if nothing does.
@@ -51,11 +46,8 @@ class FailingService:
         self._counts = counts
         self._down_until: float | None = None
         self._hung: set[int] = set()
-        self._failed_at: dict[str, dict[int, tuple[float, float]]] = {}
-        """For each worker, the first and the latest time at which each record has failed in the outage."""
-        self._lone: set[int] = set()
 
-    def failure(self, node: str, records: Iterable[Record]) -> Any:
+    def failure(self, records: Iterable[Record]) -> Any:
         """Return None if the service is up. During an outage, fail as ``trouble.kind`` specifies: raise an
         exception, return one, or return an output for a partition that does not exist.
         """
@@ -65,28 +57,12 @@ class FailingService:
             self._down_until = now + trouble.outage_s
         if trouble is None or now >= (self._down_until or -math.inf):
             return None
-        # After a network failure, even a lone record waits for longer than any outage here lasts. A record
-        # that has hung before may already have had a witness, however.
-        if trouble.kind != "raises" or trouble.hangs:
-            self._note_failure(self._failed_at.setdefault(node, {}), numbers, now)
         self._counts["calls of log.process in an outage"] += 1
         if trouble.kind == "raises":
             raise ConnectionError("the service is down")
         if trouble.kind == "returns an exception":
             return RuntimeError("the service is down")
         return Output(b"", partition=99)
-
-    def _note_failure(self, failed: dict[int, tuple[float, float]], numbers: list[int], now: float) -> None:
-        """Record a failure of these records.
-
-        If only a few records keep failing for a long time, the failure policy cannot tell an outage from bad
-        records. Remember those records, because they may become dead letters.
-        """
-        for number in numbers:
-            failed[number] = failed.get(number, (now, now))[0], now
-        recent = {number: first for number, (first, last) in failed.items() if last > now - LONE_AT_END_S}
-        if len(recent) <= LONE_RECORDS_MAX and max(recent.values()) <= now - LONE_AT_END_S:
-            self._lone.update(recent)
 
     async def perhaps_hang(self, records: Iterable[Record]) -> None:
         """Never return if this is the first call for one of the records that hang."""
@@ -95,17 +71,3 @@ class FailingService:
             self._hung |= numbers
             self._counts["hung calls of log.process"] += 1
             await asyncio.Future()
-
-    def excused(self, dead_letters: Iterable[Record]) -> set[int]:
-        """Return the numbers of the valid records that the workers were justified in dead-lettering.
-
-        A valid record looks bad if it was one of only a few that kept failing during a long outage, or if the
-        nemesis repeatedly killed the workers that were processing it.
-        """
-        if self._trouble is None:
-            return set()
-        return {
-            int(each.value)
-            for each in dead_letters
-            if int(each.value) in self._lone or "workers died" in dead_letter_headers(each)["error"]
-        }

@@ -13,7 +13,6 @@ import random
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any, Final, Literal
 
 from raftlog import aio
@@ -166,19 +165,19 @@ class Processors:
         except RaftlogError as error:
             self.counts[type(error).__name__] += 1
 
-    async def _model(self, node: str, records: list[Record]) -> list[Any]:
+    async def _model(self, records: list[Record]) -> list[Any]:
         await asyncio.sleep(self.random.choice([0, 0.01, 0.05, 0.4]))
         await self.service.perhaps_hang(records)
-        if (failure := self.service.failure(node, records)) is not None:
+        if (failure := self.service.failure(records)) is not None:
             return [failure] * len(records)
         if any(int(each.value) % BAD_EVERY == 0 for each in records):
             raise ValueError("a bad record")
         return [Output(each.value, partition=each.partition) for each in records]
 
-    async def _function(self, node: str, record: Record) -> Any:
+    async def _function(self, record: Record) -> Any:
         await asyncio.sleep(self.random.choice([0, 0, 0.002, 0.05]))
         await self.service.perhaps_hang([record])
-        if (failure := self.service.failure(node, [record])) is not None:
+        if (failure := self.service.failure([record])) is not None:
             return failure
         if int(record.value) % BAD_EVERY == 0:
             raise ValueError("a bad record")
@@ -210,14 +209,16 @@ class Processors:
         if profile.trouble is None:
             # Killing a worker uses up an attempt of its records. Allow enough retries that random kills do
             # not get a valid record dead-lettered.
-            settings["retries"] = 6
-        elif profile.trouble.hangs:
+            settings |= {"retries": 6, "retry_delay": 0.01}
+        else:
+            settings["dead_letter_on"] = ValueError
+        if profile.trouble is not None and profile.trouble.hangs:
             settings["time_limit"] = TIME_LIMIT_S
         if profile.order != "partition":
             del settings["consumer"]
-        function: Any = partial(self._function, node)
+        function: Any = self._function
         if profile.batch_size is not None:
-            function = partial(self._model, node)
+            function = self._model
             settings |= {"batch_size": profile.batch_size, "threads": profile.threads}
         while True:
             work = self.with_batching(describe_work(SOURCE, SINK, GROUP, function, None, settings))
@@ -285,7 +286,7 @@ class Processors:
         numbers = [int(each.value) for each in await self.read(SOURCE)]
         results = [int(each.value) for each in await self.read(SINK)]
         letters = await self.read(DEAD)
-        bad = {each for each in numbers if not each % BAD_EVERY} | self.service.excused(letters)
+        bad = {each for each in numbers if not each % BAD_EVERY}
         good = [each for each in numbers if each not in bad]
         if self.profile.order != "partition":
             # A record's key is its number modulo KEYS, and a stable sort keeps the order within each key. If

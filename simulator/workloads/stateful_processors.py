@@ -22,7 +22,7 @@ from raftlog import aio, windows
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Output, Work
-from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup
+from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup, UnknownTopic
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.planning.arguments import describe_work
@@ -194,14 +194,14 @@ class StatefulProcessors(Processors):
                 await asyncio.sleep(0.1 if self.profile.idle else rng.choice([0, 0, 0.05, 0.3, 0.5]))
             await self.despite_errors(producer.flush())
 
-    def _count_with_service(self, node: str, record: Record, state: KeyState) -> Any:
+    def _count_with_service(self, record: Record, state: KeyState) -> Any:
         """Count a record, and then call the service. If the call fails, the worker must roll the count
         back.
         """
         try:
             made = _count(record, state)
         finally:
-            failure = self.service.failure(node, [record])
+            failure = self.service.failure([record])
         return failure or made
 
     async def _work(self, node: str) -> None:
@@ -209,10 +209,11 @@ class StatefulProcessors(Processors):
         await asyncio.gather(self._run_stage(log, node, FIRST), self._run_stage(log, node, SECOND))
 
     def _settings_of(self, node: str, group: str) -> dict[str, Any]:
-        return self.settings(f"{node}-{group}") | ({} if self.profile.trouble else {"retries": 0})
+        skipping = {"dead_letter_on": (ValueError, UnknownTopic)} if self.profile.trouble else {"retries": 0}
+        return self.settings(f"{node}-{group}") | skipping
 
     def _first_stage(self, log: aio.Log, node: str) -> aio.Processing:
-        count = partial(self._count_with_service, node)
+        count = self._count_with_service
         settings = self._settings_of(node, FIRST) | {
             "event_time": EventTime(f"{LATENESS_MS}ms", idle=self.profile.idle, forward=True),
             "state": State(_COUNT.state.on_timer),
@@ -292,12 +293,12 @@ class StatefulProcessors(Processors):
     async def _audit(self) -> None:
         counts: Counter[tuple[bytes | None, int]] = Counter()
         highest: Counter[tuple[str, int]] = Counter()
-        late, dead, excused = [], [], self.service.excused(await self.read(DEAD))
+        late, dead = [], []
         for record in [*await self.read(INPUTS[0]), *await self.read(INPUTS[1])]:
             place, at, number = (record.topic, record.partition), record.timestamp_ms, int(record.value)
             if at < highest[place] - LATENESS_MS:
                 late.append(number)
-            elif number % RAISES_EVERY == 0 or number % REJECTED_EVERY == 0 or number in excused:
+            elif number % RAISES_EVERY == 0 or number % REJECTED_EVERY == 0:
                 dead.append(number)
             else:
                 counts[record.key, at - at % WINDOW_MS] += 1

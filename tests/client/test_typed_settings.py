@@ -37,6 +37,7 @@ MODELS: dict[str, type[Settings]] = {
     "QueueSettings": QueueConfig,
 }
 WIDER = {
+    "dead_letter_on": "type[BaseException] | Sequence[type[BaseException]]",
     "assign": "Iterable[tuple[str, int]] | None",
     "rate_limit": "float | str | None",
     "key_rate_limit": "float | str | None",

@@ -69,9 +69,9 @@ _LIMITS: Final = {
         "Time for which a worker keeps its tasks after its connection closes": (
             "{task_queues.BROKEN_SESSION_MS}"
         ),
-        "Backoff before a failed task is retried": "The backoff stops doubling at "
-        "{counted_retries.DELAY_MAX_S}. You can get a longer backoff by setting `retry_delay`, or by passing "
-        "a delay to `task.retry`.",
+        "Delay before a failed record or task is retried": "The random delay stops doubling at "
+        "{util.backoff.BACKOFF_MAX_S}. `retry_delay` and a `Retry-After` header can set up to "
+        "{util.backoff.DELAY_MAX_S}.",
         "Number of schedules on one topic": "{state.schedules.SCHEDULES_MAX}",
         "Total size of the schedules on one topic": "{state.schedules.BYTES_MAX}",
         "Size of one schedule": "{record.schedule.SCHEDULE_BYTES_MAX}",

@@ -58,4 +58,4 @@ class TaskFailures:
         for offset, (failure, _) in self._notes.items():
             if not by_schedule or (failure.schedule is not None and len(by_schedule) <= _SCHEDULES_MAX):
                 by_schedule.setdefault(failure.schedule, offset)
-        return [failure for offset in by_schedule.values() if (failure := self.of(offset, now_ms))]
+        return [note for offset in by_schedule.values() if (note := self.of(offset, now_ms))]

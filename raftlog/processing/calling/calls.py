@@ -23,6 +23,7 @@ from raftlog.processing.calling.call_outcomes import CallOutcomes
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.caller import Caller
+from raftlog.processing.calling.healing import Healer
 from raftlog.processing.calling.output import Converter
 from raftlog.processing.calling.output_check import (
     OutputCheck,
@@ -32,7 +33,6 @@ from raftlog.processing.calling.running_calls import RunningCalls, wait_for_call
 from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.failure_policy import FailurePolicy
 from raftlog.processing.failures.failure_report import WAITING_AFTER_S, FailureReport
-from raftlog.processing.failures.healing import Healer
 from raftlog.processing.item import Item
 
 
