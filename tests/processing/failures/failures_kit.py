@@ -5,10 +5,19 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from raftlog import EventTime, Output, State
+from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.processing.calling.caller import Caller
+from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.sources.task_source import source_for
+from raftlog.processing.workers.meter import measure_backlog
+from raftlog.processing.workers.process_loop import ProcessLoop
+from raftlog.processing.workers.supervisor import Report, Supervisor
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 MODES = {
@@ -163,3 +172,53 @@ class World(StateWorld):
             return b"served"
 
         return serve
+
+
+class PoolWorker:
+    """A worker of a real supervisor. It runs on the simulated event loop instead of in a Ray actor."""
+
+    resources = ""
+
+    def __init__(self, cluster, work, function):
+        caller = Caller(function, work, may_use_loop=True)
+        self.make_loop = partial(ProcessLoop, cluster, work, source_for, caller, is_in_pool=True)
+        self.running = None
+
+    async def place(self):
+        pass
+
+    load = place
+
+    async def begin(self, history):
+        self.loop = self.make_loop(history=history)
+        self.running = asyncio.ensure_future(self.loop.run())
+
+    async def report(self):
+        await asyncio.wait([self.running], timeout=0.5)
+        loop = self.loop
+        return Report(replace(loop.stats), loop.busy_s(), self.running.done(), loop.failure_history())
+
+    async def result(self):
+        self.running.result()
+
+    async def stop(self):
+        if self.running is not None:
+            self.loop.stop()
+
+    def kill(self):
+        if self.running is not None and not self.running.cancel() and not self.running.cancelled():
+            self.running.exception()
+
+
+async def run_pool(log, function, size, until, **settings):
+    """Process ``in`` with a pool of this many simulated workers."""
+    cluster = log._connected()
+    work = describe_work("in", "out", "g", function, until, settings, actors=(size, size))
+    return await Supervisor(
+        work,
+        (size, size),
+        lambda number: PoolWorker(cluster, replace(work, name=f"{work.name}-{number}"), function),
+        lambda: asyncio.ensure_future(measure_backlog(cluster, work)),
+        lambda: keep_offsets(cluster, "g"),
+        cluster.runtime.random,
+    ).run()
