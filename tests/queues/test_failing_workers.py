@@ -1,4 +1,4 @@
-"""Tests in virtual time that ``raftlog health`` reports a queue's worker whose calls all fail."""
+"""Tests in virtual time that ``raftlog health`` names a queue's task that keeps failing."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ import asyncio
 
 import pytest
 
-from raftlog import RetryLater
-from raftlog.client.admin.health.queues import failing_workers
+from raftlog.client.admin.health.queues import failing_tasks
 from tests.client.admin.health_kit import found_by
 from tests.queues.queue_world import TOPIC, QueueWorld
 
@@ -35,7 +34,7 @@ class World(QueueWorld):
 
     def problems_after(self, seconds):
         self.loop.run_for(seconds)
-        return found_by(failing_workers, queues=self.use(lambda log: log.describe_queues()))
+        return found_by(failing_tasks, queues=self.use(lambda log: log.describe_queues()))
 
 
 @pytest.mark.slow
@@ -55,13 +54,12 @@ def test_a_worker_is_reported_after_a_minute_until_a_call_succeeds(error, count,
         world.start_worker(**settings)
         assert not world.problems_after(55)
         (problem,) = world.problems_after(45)
-        assert (
-            f"queue {TOPIC} of group workers has 1 worker whose calls have all failed for 1" in problem.what
-        )
-        assert ("retries=3" in problem.do) == ("retries" not in settings)
+        assert f"{TOPIC}[0] offset " in problem.what
+        assert error.__name__ in problem.what
+        assert f"pass dead_letter_on={error.__name__}" in problem.do
 
         world.error = None
-        assert not world.problems_after(45)
+        assert not world.problems_after(75)
 
 
 def test_a_worker_reports_its_failures_to_the_broker():
@@ -77,32 +75,29 @@ def test_the_advice_ends_the_problem():
     with World(ConnectionRefusedError, 10) as world:
         world.start_worker()
         (problem,) = world.problems_after(100)
-        assert "retries=3" in problem.do
+        assert "dead_letter_on=ConnectionRefusedError" in problem.do
 
         world.kill("worker")
-        world.start_worker("counting", retries=3)
+        world.start_worker("skipping", dead_letter_on=ConnectionRefusedError)
         assert not world.problems_after(100)
         assert len(world.read(f"{TOPIC}.dead")) == 10
 
 
 @pytest.mark.slow
-def test_postponed_tasks_and_rare_bad_tasks_are_not_reported():
-    with World(lambda: RetryLater(20), 1) as world:
-        world.start_worker()
-        assert not world.problems_after(100)
-
-        world.error = KeyError
-        world.put(b"next week", delay="7d")
-        assert not world.problems_after(400)
-        world.put(b"another bad task")
-        assert not world.problems_after(30)
+def test_a_schedule_that_a_failing_task_blocks_is_named():
+    with World(KeyError, 0) as world:
+        world.use(lambda log: log.set_schedule(TOPIC, "report", every="10s"))
+        world.start_worker(order="key")
+        _, blocked = world.problems_after(100)
+        assert "schedule report is blocked" in blocked.what
+        assert "dead_letter_on=KeyError" in blocked.do
 
 
 @pytest.mark.slow
 def test_a_recovered_worker_is_not_reported_by_a_broker_that_it_no_longer_asks():
     with World(ConnectionRefusedError, 12, brokers=3) as world:
         world.start_worker(threads=1)
-        assert world.problems_after(100)
+        assert "all calls of" in world.problems_after(100)[0].what
 
         world.error = None
         for _ in range(10_000):
@@ -110,4 +105,4 @@ def test_a_recovered_worker_is_not_reported_by_a_broker_that_it_no_longer_asks()
                 break
             world.loop.run_for(0.005)
         world.call_s = 600
-        assert not world.problems_after(75)
+        assert not any("all calls of" in problem.what for problem in world.problems_after(75))

@@ -12,6 +12,7 @@ import concurrent.futures
 import heapq
 import inspect
 import threading
+import traceback
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import suppress
 from queue import SimpleQueue
@@ -126,9 +127,11 @@ def release_frames(error: BaseException) -> None:
     """Drop the tracebacks of an exception and of its causes.
 
     A traceback keeps the local variables of the failed call alive. If those are tensors, the retry of a call
-    that ran out of memory would run out of memory again.
+    that ran out of memory would run out of memory again. The frames are cleared too, because a log handler
+    may keep them.
     """
     for link in chain_of(error):
+        traceback.clear_frames(link.__traceback__)
         link.with_traceback(None)
 
 

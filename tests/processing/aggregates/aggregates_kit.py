@@ -15,8 +15,8 @@ from raftlog.processing.aggregates.aggregates import BUILT_IN
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.output import Converter
 from raftlog.processing.engine.call import StateCall
+from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.engine.step import Step
-from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.planning.arguments import describe_work
@@ -162,6 +162,22 @@ def without_shortcuts(*arguments, **keywords):
     return call
 
 
+class Skipping:
+    """Makes a dead letter of every record whose call fails."""
+
+    def __init__(self):
+        self.skipped = SkippedCalls()
+
+    @staticmethod
+    def skip_at_once(item, error):
+        item.is_dead, item.reason = True, (repr(error), "")
+        return True
+
+    @staticmethod
+    def may_continue_after(_dead_letter, *, has_progressed):
+        return True
+
+
 class Engine:
     """One partition, in which every failed call becomes a dead letter."""
 
@@ -170,12 +186,8 @@ class Engine:
         self.call = make_call(work, window, Converter(work, None), lambda outputs: outputs, lambda *_: True)
         self.call.update_limits(2 * 10**12, bytes_max)
         self.call.output_bytes_max = 1 << 20
-        self.part, self.verdicts = PartitionState.empty(0, work, window), Verdicts()
+        self.part, self.failures = PartitionState.empty(0, work, window), Skipping()
         self.shortcuts = Counter()
-
-    @staticmethod
-    def reject(item, error):
-        item.is_dead, item.reason = True, (repr(error), "")
 
     def process(self, records, rng):
         """Process the records, or drain if there are none. Return the items."""
@@ -185,13 +197,13 @@ class Engine:
         if not records:
             part.drain()
         while part.has_work():
-            step = Step(self.call, self.verdicts, [part], self.reject)
+            step = Step(self.call, self.failures, [part])
             while not step.is_complete:
                 step.run(CallWatch(0.0), permits := rng.choice([3, 10**6, 10**6]))
                 assert step.successes <= permits
                 if step.failure is not None:
-                    self.reject(failed := Item(step.current.record), step.failure.error)
-                    self.verdicts.add_provisional(part, failed)
+                    self.failures.skip_at_once(failed := Item(step.current.record), step.failure.error)
+                    self.failures.skipped.add(failed)
             items += step.items[part]
         return items
 
@@ -200,7 +212,7 @@ class Engine:
         if rng.random() < 0.2:
             self.process(records, rng)
             self.part.roll_back()
-            self.verdicts.note_rollback()
+            self.failures.skipped.note_rollback()
         items, store = self.process(records, rng), self.part.store
         self.shortcuts.update(
             item.kind for item in items if item.size > 1 or item.value or type(item.outputs) is OutputRun
@@ -215,7 +227,7 @@ class Engine:
             "progress": self.part.progress(),
         }
         self.part.note_committed(written["progress"])
-        self.verdicts.note_committed(items)
+        self.failures.skipped.note_committed(items)
         return written
 
 

@@ -17,7 +17,7 @@ from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.workers.meter import measure_backlog
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.processing.workers.supervisor import Report, Supervisor
+from raftlog.processing.workers.supervisor import LoadFailed, Report, Supervisor
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 MODES = {
@@ -180,14 +180,18 @@ class PoolWorker:
     resources = ""
 
     def __init__(self, cluster, work, function):
-        caller = Caller(function, work, may_use_loop=True)
+        caller = self.caller = Caller(function, work, may_use_loop=True)
         self.make_loop = partial(ProcessLoop, cluster, work, source_for, caller, is_in_pool=True)
         self.running = None
 
     async def place(self):
         pass
 
-    load = place
+    async def load(self):
+        try:
+            await self.caller.load()
+        except Exception as error:
+            raise LoadFailed(repr(error), error) from error
 
     async def begin(self, history):
         self.loop = self.make_loop(history=history)

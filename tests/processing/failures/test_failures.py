@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
+from itertools import pairwise
 
 import pytest
 
+import raftlog
 from raftlog import RetryLater
-from raftlog.errors import ProcessingFailed
+from raftlog.errors import AlreadyCommitted, InvalidRecord, ProcessingFailed, TimeLimitExceeded
 from tests.processing.failures.failures_kit import FAILURES, MODES, Pipeline, cases
 
 
@@ -28,58 +31,11 @@ def test_an_outage_costs_no_dead_letters(mode, kind, caplog):
         assert activity.error
         assert sum(pipeline.calls.values()) < 1500, "the worker should back off during the outage"
         pipeline.is_down = lambda: False
-        pipeline.catch_up(10)
+        pipeline.catch_up(130)
         pipeline.check()
         assert pipeline.activity().state == "working"
     assert 1 <= caplog.text.count("the worker is waiting") <= 3
     assert "the worker continues after" in caplog.text
-
-
-@pytest.mark.slow
-@cases(FAILURES)
-def test_bad_records_do_not_hold_up_good_ones(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = {3, *range(20, 70)}
-        pipeline.feed(100)
-        assert pipeline.to_end() < 15
-        pipeline.check()
-
-
-@pytest.mark.slow
-@cases()
-def test_a_run_of_bad_records_is_passed_although_only_one_good_record_follows(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = set(range(50))
-        pipeline.feed(51)
-        assert pipeline.to_end() < 30
-        pipeline.check()
-
-
-@pytest.mark.quick_cases("key order-raises")
-@cases(FAILURES)
-def test_a_lone_bad_record_becomes_a_dead_letter_within_ten_seconds(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = {1}
-        pipeline.feed(1)
-        pipeline.begin()
-        pipeline.catch_up(10)
-        pipeline.feed(1)
-        pipeline.catch_up(10)
-        pipeline.check()
-
-
-@pytest.mark.slow
-@cases()
-def test_a_bad_record_does_not_hide_the_end_of_an_outage(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = {0, 17}
-        pipeline.is_down = lambda: True
-        pipeline.feed(30)
-        pipeline.begin()
-        pipeline.loop.run_for(60)
-        pipeline.is_down = lambda: False
-        pipeline.catch_up(40)
-        pipeline.check()
 
 
 @pytest.mark.slow
@@ -102,54 +58,8 @@ def test_a_service_that_keeps_going_down_costs_no_dead_letters(mode, kind):
         pipeline.begin()
         pipeline.loop.run_until(lambda: pipeline.processing.stats.records_in >= 80, 200)
         pipeline.is_down = lambda: False
-        pipeline.catch_up(20)
+        pipeline.catch_up(70)
         pipeline.check()
-
-
-@pytest.mark.slow
-@cases()
-def test_a_few_bad_records_at_the_end_delay_it_by_seconds(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = {7, 8, 9}
-        pipeline.feed(10)
-        assert pipeline.to_end() < 10
-        pipeline.check()
-
-
-@pytest.mark.slow
-@cases(("raises", "returns an exception", "rejected output"))
-def test_a_run_with_an_end_waits_a_minute_for_a_function_that_has_worked(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.bad = set(range(1, 31))
-        pipeline.feed(31)
-        began = pipeline.loop.time()
-        if MODES[mode].keys() & {"batch_size", "threads", "state"}:
-            with pytest.raises(ProcessingFailed, match="10 consecutive records") as caught:
-                pipeline.to_end()
-            assert caught.value.outage_s == 60
-            assert len(pipeline.dead()) <= 9
-        else:
-            pipeline.to_end()
-            assert len(pipeline.dead()) == 30
-        assert 60 < pipeline.loop.time() - began < 75
-
-
-@pytest.mark.slow
-@cases(("raises", "returns an exception", "rejected output"))
-def test_explicit_settings_count_failures_as_before(mode, kind):
-    with Pipeline(mode, kind) as pipeline:
-        pipeline.is_down = lambda: True
-        pipeline.feed(30)
-        began = pipeline.loop.time()
-        with pytest.raises(ProcessingFailed, match="at in"):
-            pipeline.to_end(on_error="raise")
-        assert pipeline.dead() == []
-        with pytest.raises(ProcessingFailed, match="5 consecutive records"):
-            pipeline.to_end(failures_max=5)
-        assert len(pipeline.dead()) <= 4
-        pipeline.to_end(retries=1, failures_max=None)
-        assert len(pipeline.dead()) == 30
-        assert pipeline.loop.time() - began < 15
 
 
 @pytest.mark.parametrize(
@@ -204,7 +114,7 @@ def test_a_rate_limited_service_gets_its_records_without_a_setting(mode, kind, p
         pipeline.is_down = is_limited
         pipeline.feed(200)
         assert pipeline.to_end() < 10 + 3 * 200 / per_second
-        assert len(pipeline.dead()) <= 2
+        assert pipeline.dead() == []
 
 
 @pytest.mark.slow
@@ -223,10 +133,7 @@ def test_time_limit_turns_a_hung_call_into_a_failure(mode):
     with Hanging(mode) as pipeline:
         pipeline.bad = {5}
         pipeline.feed(20)
-        # With threads, all other records end before the limit does. A timeout without a witness looks like an
-        # outage, which a call with ``until`` waits out for three minutes.
-        wait_s = 180 if "threads" in mode else 0
-        assert pipeline.to_end(time_limit="1s") < wait_s + 20
+        assert pipeline.to_end(time_limit="1s", dead_letter_on=TimeLimitExceeded) < 20
         pipeline.check()
         (letter,) = pipeline.records("in.dead")
         assert b"time_limit=1 s" in dict(letter.headers)["dead.error"]
@@ -256,7 +163,166 @@ def test_a_retry_delay_is_shown_and_holds_up_only_its_partition_if_there_are_thr
     with Pipeline("plain") as pipeline:
         pipeline.bad = {0}
         pipeline.feed(10)
-        pipeline.begin(retry_delay=10)
+        pipeline.begin(retry_delay=10, retries=3)
         pipeline.loop.run_for(75)
         pipeline.catch_up(30)
+        pipeline.check()
+
+
+def advised(text):
+    """Return the settings that a message advises, as a program would pass them."""
+    argument = re.search(r"dead_letter_on=([\w.]+\w|\(.*?\))", text)[1]
+    return {"dead_letter_on": eval(argument, {"raftlog": raftlog, "asyncio": asyncio})}
+
+
+@pytest.mark.quick_cases("plain-raises")
+@cases(FAILURES)
+def test_a_bad_record_is_named_and_the_advice_skips_exactly_the_bad_ones(mode, kind, caplog):
+    with Pipeline(mode, kind) as pipeline:
+        pipeline.bad = {3, *range(20, 50)}
+        pipeline.feed(60)
+        with pytest.raises(ProcessingFailed, match=r"all calls have failed for 1[89]\d s") as caught:
+            pipeline.to_end()
+        assert pipeline.dead() == []
+        assert caught.value.offset in pipeline.bad
+        assert re.search(r"the call for in\[0\] offset \d+ has failed", caplog.text)
+        assert advised(caplog.text) == advised(caught.value.hint)
+
+        pipeline.calls.clear()
+        assert pipeline.to_end(**advised(caught.value.hint)) < 15
+        pipeline.check()
+        if "batch_size" not in MODES[mode]:
+            assert {pipeline.calls[number] for number in pipeline.bad} == {1}
+
+
+@pytest.mark.quick_cases("state-raises")
+@cases()
+def test_the_status_names_the_record_and_nothing_commits_past_it(mode, kind):
+    with Pipeline(mode, kind) as pipeline:
+        pipeline.bad = {3}
+        pipeline.feed(10)
+        pipeline.begin()
+        pipeline.loop.run_for(70)
+        processor = pipeline.ask(lambda log: log.describe_group("g")).processor
+        assert (processor.state, processor.record) == ("waiting", "in[0] offset 3")
+        assert processor.error.startswith("ZeroDivisionError")
+        assert processor.skip_argument == "dead_letter_on=ZeroDivisionError"
+        assert len(pipeline.values()) == (9 if MODES[mode].get("order") == "none" else 3)
+
+
+@pytest.mark.quick_cases("plain-raises")
+@cases()
+def test_a_typo_is_reported_within_seconds_and_consumes_nothing(mode, kind):
+    with Pipeline(mode, kind) as pipeline:
+        pipeline.is_down = lambda: True
+        pipeline.feed(30)
+        began = pipeline.loop.time()
+        with pytest.raises(ProcessingFailed, match=r"failed for 1\d s: ZeroDivisionError"):
+            pipeline.to_end()
+        assert pipeline.loop.time() - began < 25
+
+        pipeline.is_down = lambda: False
+        pipeline.to_end()
+        pipeline.check()
+
+
+@pytest.mark.slow
+@cases(("raises", "returns an exception", "rejected output"))
+def test_retries_on_error_and_failures_max(mode, kind):
+    with Pipeline(mode, kind) as pipeline:
+        pipeline.is_down = lambda: True
+        pipeline.feed(30)
+        with pytest.raises(ProcessingFailed, match="at in"):
+            pipeline.to_end(on_error="raise")
+        assert pipeline.dead() == []
+        if MODES[mode].keys().isdisjoint({"batch_size", "threads", "order"}):
+            assert pipeline.calls == {0: 4}
+
+        with pytest.raises(ProcessingFailed, match="5 consecutive records"):
+            pipeline.to_end(retries=1, failures_max=5)
+        assert len(pipeline.dead()) == 5 or ("threads" in MODES[mode] and len(pipeline.dead()) <= 20)
+        pipeline.to_end(retries=1, failures_max=None)
+        assert pipeline.dead() == list(range(30))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "settings", "limit"),
+    [
+        ("plain", {"retries": 0}, 100),
+        ("state", {"retries": 0}, 10),
+        ("batches", {"retries": 0}, 10),
+        ("plain", {"dead_letter_on": ZeroDivisionError}, 1000),
+        ("state", {"dead_letter_on": ZeroDivisionError}, 1000),
+    ],
+)
+def test_the_default_of_failures_max_counts_only_dead_letters_in_a_row(mode, settings, limit):
+    with Pipeline(mode) as pipeline:
+        pipeline.bad = set(range(2 * limit + 20)) - {limit - 1}
+        pipeline.feed(2 * limit + 20)
+        with pytest.raises(ProcessingFailed, match=f"after {limit} consecutive records"):
+            pipeline.to_end(**settings)
+        assert len(pipeline.dead()) == 2 * limit - 1
+
+
+@pytest.mark.parametrize("error", [RetryLater(1), AlreadyCommitted("an earlier call's transaction")])
+def test_some_errors_are_no_attempt_and_match_nothing(error):
+    def refuse():
+        raise error
+
+    with Pipeline("plain") as pipeline:
+        pipeline.fail, pipeline.is_down = refuse, lambda: pipeline.calls[0] < 4
+        pipeline.feed(2)
+        pipeline.to_end(retries=0, dead_letter_on=Exception)
+        pipeline.check()
+
+
+def test_the_delay_is_random_and_its_bound_doubles_up_to_a_minute():
+    with Pipeline("plain") as pipeline:
+        times = []
+        pipeline.is_down = lambda: times.append(pipeline.loop.time()) or True
+        pipeline.feed(1)
+        pipeline.begin()
+        pipeline.loop.run_until(lambda: len(times) == 15, 600)
+    for failures, (earlier, later) in enumerate(pairwise(times)):
+        bound = min(0.1 * 2**failures, 60)
+        assert bound / 2 <= later - earlier <= bound + 0.01
+
+
+@pytest.mark.slow
+def test_a_record_behind_a_failed_one_of_its_key_is_called_again_after_it():
+    effects = []
+
+    def call(records):
+        results = []
+        for record in records:
+            if record.value == b"1" and not effects.count("failed"):
+                effects.append("failed")
+                results.append(OSError())
+            else:
+                effects.append(int(record.value))
+                results.append(record.value)
+        return results
+
+    with Pipeline("plain") as pipeline:
+        pipeline.feed(3)
+        pipeline.process(call, batch_size=8)
+        assert pipeline.values() == ["0", "1", "2"]
+    assert effects == [0, "failed", 2, 1, 2]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["plain", "state", "no order"])
+def test_a_deserializers_outage_is_no_invalid_record(mode):
+    with Pipeline(mode) as pipeline:
+        up_at = pipeline.loop.time() + 8
+
+        def deserialize(value):
+            if pipeline.loop.time() < up_at:
+                raise ConnectionRefusedError("the registry is down")
+            return int(b"bad" if value == b"2" else value)
+
+        pipeline.bad = {2}
+        pipeline.feed(5)
+        pipeline.to_end(value_deserializer=deserialize, dead_letter_on=InvalidRecord)
         pipeline.check()

@@ -14,11 +14,11 @@ from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.output import Converter
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.step import Step
-from raftlog.processing.engine.verdicts import Verdicts
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stored_state.layout import split_address, value_of
 from raftlog.processing.stored_state.window_blocks import by_end, open_windows
+from tests.processing.aggregates.aggregates_kit import Skipping
 
 HOUR = 3_600_000
 TEXT = serde.Serde(lambda items: json.dumps(items).encode(), json.loads)
@@ -45,7 +45,7 @@ class Engine:
 
     def run(self):
         while self.part.has_work():
-            step = Step(self.call, Verdicts(), [self.part], None)
+            step = Step(self.call, Skipping(), [self.part])
             step.run(CallWatch(0.0), 10**9)
             assert step.failure is None, step.failure.error
             for item in step.items[self.part]:
@@ -281,7 +281,7 @@ def test_a_record_that_fails_in_an_open_window_changes_nothing(add, error):
     part, record = engine.part, Record("in", 0, 1, 500, b"k", b"")
     before = dict(part.store.entries), part.progress()
     part.inputs[0].receive([record], 0)
-    step = Step(engine.call, Verdicts(), [part], None)
+    step = Step(engine.call, Skipping(), [part])
     step.run(CallWatch(0.0), 10)
     assert (type(step.failure.error).__name__, step.current.record) == (error, record)
     assert (part.store.entries, part.progress()) == before

@@ -15,7 +15,6 @@ from raftlog.client.work import gate as gate_module
 from raftlog.client.work.protocol import VARIABLE, Instruction, JobIdentity
 from raftlog.client.work.work import ProcessStats
 from raftlog.errors import ProcessingFailed, UnknownTopic
-from raftlog.processing.failures.evidence import Findings
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.meter import Backlog
 from raftlog.processing.workers.supervisor import LoadFailed, Report, Supervisor, WorkerLost
@@ -93,7 +92,6 @@ class FakeWorker:
         self.records = 0
         self.is_stopped = self.is_killed = self.has_begun = self.is_closed = False
         self.failure: Exception | None = None
-        self.findings, self.peers = Findings(), Findings()
         pool.workers.append(self)
 
     async def place(self) -> None:
@@ -107,7 +105,7 @@ class FakeWorker:
         if isinstance(self.pool.failure, OSError):
             raise LoadFailed("the constructor raised", self.pool.failure)
 
-    async def begin(self) -> None:
+    async def begin(self, _history) -> None:
         self.has_begun = True
         await asyncio.sleep(0.1)
 
@@ -123,11 +121,8 @@ class FakeWorker:
         self.records += taken
         has_ended = self.is_stopped or (pool.until is not None and not pool.lag)
         self.is_closed = has_ended
-        stats = ProcessStats(self.records, succeeded=self.records, moving=pool.moving, findings=self.findings)
+        stats = ProcessStats(self.records, succeeded=self.records, moving=pool.moving)
         return Report(stats, self.records / RECORDS_PER_S, has_ended)
-
-    async def note_peers(self, peers: Findings) -> None:
-        self.peers = peers
 
     async def last_error(self) -> str | None:
         return None
@@ -486,18 +481,3 @@ def test_a_worker_that_dies_during_a_move_is_not_a_failed_call(pool: Pool, movin
     pool.alive[0].kill()
     pool.sizes(5)
     assert (pool.supervisor._last_error is None) == bool(moving)
-
-
-def test_a_failing_worker_learns_what_the_others_have_found_even_after_they_have_died(pool):
-    pool.lag = 10_000
-    pool.start((3, 3), "end")
-    pool.loop.run_for(0.01)
-    first, second, third = pool.workers
-    first.findings, second.findings, third.findings = Findings(2), Findings(3), Findings(is_searching=True)
-    pool.sizes(4)
-    assert (first.peers, second.peers) == (Findings(3, is_searching=True), Findings(2, is_searching=True))
-    third.findings = Findings(working=frozenset({"function"}))
-    pool.sizes(2)
-    third.kill()
-    pool.sizes(5)
-    assert first.peers == Findings(3, frozenset({"function"}))
