@@ -278,19 +278,16 @@ def test_no_output_is_late_in_the_next_stage(world: StateWorld, make: Any) -> No
 def test_only_the_record_for_which_the_function_fails_is_a_dead_letter(world: StateWorld, make: Any) -> None:
     world.write((b"a", b"%d" % number, number) for number in range(5))
     join = make(lambda left, right: b"%d" % (12 // (int(left.value) - 2)))
-    world.process(join, "drain", NAMES, event_time=EventTime("1s"))
+    world.process(join, "drain", NAMES, event_time=EventTime("1s"), retries=3)
     assert (world.values(), world.values("in.dead")) == (["-6", "-12", "12", "6"], ["2"])
 
 
 @pytest.mark.slow_cases("as_of")
 @each_kind
 def test_a_broken_function_consumes_nothing(world: StateWorld, make: Any) -> None:
-    """Calls that only buffer a record succeed. They must not count as evidence that the function works, or
-    the failing records would be dead-lettered.
-    """
     for topic in ("in", "right"):
         world.write(((b"%d" % key, b"1", at) for at in (0, 100, 200) for key in range(10)), topic)
-    with pytest.raises(ProcessingFailed, match="succeeded for none"):
+    with pytest.raises(ProcessingFailed, match="all calls have failed"):
         world.process(make(lambda left, right: 1 // 0), "drain", NAMES, event_time=EventTime(0))
     stats = world.process(make(pair), "drain", NAMES, event_time=EventTime(0))
     assert (world.values(), stats.dead_letters) == (["1+1"] * 30, 0)

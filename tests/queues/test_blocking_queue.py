@@ -179,7 +179,7 @@ class Together(deque[Any]):
 def settler_of(topic: str, call_soon: Any) -> Settler:
     """Return a Settler, which reports task outcomes, with a mock worker and no connection."""
     with patch.multiple("raftlog.queues.settling", Worker=MagicMock(), OutcomeWriter=MagicMock()):
-        return Settler(QueueContext(cast(Any, None), topic, QueueConfig(), call_soon), cast(Any, None))
+        return Settler(QueueContext(MagicMock(), topic, QueueConfig(), call_soon), cast(Any, None))
 
 
 def test_io_loop_is_notified_of_tasks_that_finish_concurrently(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,6 +69,6 @@ def test_finalizers_of_unfinished_tasks_tolerate_a_closed_loop(log: Log, monkeyp
     receiver.chunk = TaskChunk(tasks, None)
     errors: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", errors.append)
-    queue._core.settler.dropped(tasks[0]._held)
+    queue._core.settler.dropped(tasks[0]._held, None)
     del receiver
     assert errors == []

@@ -15,7 +15,7 @@ from raftlog import TaskStatus
 from raftlog.broker.queues import custom_task_ids, result_writer
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.config import BrokerConfig
-from raftlog.errors import Busy, ConfigError, PermissionDenied, TaskFailed, UnknownTask
+from raftlog.errors import Busy, ConfigError, InvalidRecord, PermissionDenied, TaskFailed, UnknownTask
 from raftlog.queues.outcomes import SMALL_RESULT_BYTES, TransactionalFinisher
 from raftlog.state.partition import PartitionState
 from tests.queues.queue_world import TOPIC, QueueWorld
@@ -51,9 +51,9 @@ def on_log(world, use):
     return world.run(run())
 
 
-def start_doubling(world, seconds=0.0):
+def start_doubling(world, seconds=0.0, **settings):
     async def double():
-        async with opened(world, "ann") as queue:
+        async with opened(world, "ann", **settings) as queue:
             async for task in queue:
                 await asyncio.sleep(seconds)
                 task.done(task.value * 2)
@@ -147,7 +147,7 @@ def test_results_are_still_written_after_their_topic_is_deleted(world):
 def test_rejected_result_fails_only_its_own_task(world):
     on_log(world, lambda log: log.create_topic(RESULTS, 1, config={"max_message_bytes": 2_000}))
     small, large = on_queue(world, lambda queue: queue.put_many([b"a", bytes(5_000)]))
-    start_doubling(world)
+    start_doubling(world, dead_letter_on=InvalidRecord)
     assert results_of(world, [small]) == [b"aa"]
     with pytest.raises(TaskFailed, match="RecordTooLarge"):
         results_of(world, [large])

@@ -9,7 +9,7 @@ import pydantic
 import pytest
 
 from raftlog import serde
-from raftlog.errors import TaskFailed
+from raftlog.errors import InvalidRecord, TaskFailed
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 
@@ -59,7 +59,7 @@ def test_numbers_booleans_and_tuples_are_json(returned, read):
 )
 def test_the_model_of_the_tasks_does_not_truncate_a_result(kind, returned, message):
     with pytest.raises(TaskFailed, match=f"(?s){message}.*result_serde=raftlog.serde.json"):
-        result_of(returned, serde=kind)
+        result_of(returned, serde=kind, dead_letter_on=InvalidRecord)
     assert result_of(returned, serde=kind, result_serde=serde.json) == returned
 
 

@@ -308,6 +308,7 @@ class CallOutcomes:
         call = policy.count_failure(item, error, now)
 
         if policy.rule.gives_up(error, call.attempts) or not self._may_repeat_calls:
+            self._report.note_error(reason_of(error), now)
             self._report.make_dead_letter(item, error, max(call.attempts, 1))
             policy.note_passed([item], now)
             return None

@@ -36,6 +36,8 @@ from raftlog.queues.task import Task, detached_task
 from raftlog.record.runs import Runs
 from raftlog.record.types import Record
 
+_TASK_RETRIES_MAX: Final = 1000
+"""A queue allows no more, whereas a processor that reads partitions has no limit."""
 _TURN_S: Final = 0.5
 """A worker takes about as many retries at once as it can process in this time."""
 
@@ -48,7 +50,7 @@ class _RetryQueue:
         # the worker needs no order.
         config = QueueConfig(
             group=work.group,
-            retries=work.task_retries,
+            retries=work.task_retries and min(work.task_retries, _TASK_RETRIES_MAX),
             dead_letter_on=work.config.dead_letter_on,
             failures_max=None,
             dead_letters=work.config.dead_letters or dead_letter_topic_for(source),

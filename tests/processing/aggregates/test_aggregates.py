@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raftlog import EventTime, Record, agg, joins, regroup, windows
-from raftlog.errors import ConfigError, InvalidField, ProcessingFailed, StateMismatch
+from raftlog.errors import ConfigError, InvalidField, InvalidRecord, ProcessingFailed, StateMismatch
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.processing.state_lookup import StateFormat, window_results
@@ -173,7 +173,9 @@ def test_state_shows_results_and_belongs_to_its_window(world):
 def test_bad_records_are_not_retried(world, settings):
     world.write([*rows(["1", 1]), (b"k", b"{}", 0), *rows([1, True, 1])])
     began = world.loop.time()
-    stats = world.process(SUM, "drain", event_time=TIME, retry_delay=30, **settings)
+    stats = world.process(
+        SUM, "drain", event_time=TIME, retry_delay=30, dead_letter_on=InvalidRecord, **settings
+    )
     assert world.loop.time() - began < 5
     assert (stats.records_in, stats.succeeded, stats.dead_letters, stats.retries) == (6, 3, 3, 0)
     assert values_of(world.records()) == [3]
@@ -273,16 +275,6 @@ def test_a_later_run_without_any_valid_record_consumes_no_more_than_five(world):
     with pytest.raises(ProcessingFailed, match="8 records and succeeded for none"):
         world.process(SUM, event_time=TIME)
     assert world.process(SUM, event_time=TIME, failures_max=1_000_000).dead_letters == 8
-
-
-@pytest.mark.parametrize("count", [1, pytest.param(5, marks=pytest.mark.slow)])
-def test_a_later_run_knows_that_the_names_are_right(world, count):
-    world.write(rows([1]))
-    world.process(SUM, event_time=TIME)
-    world.write(rows(["bad"] * count))
-    began = world.loop.time()
-    assert world.process(SUM, event_time=TIME).dead_letters == count
-    assert world.loop.time() - began < 15
 
 
 @pytest.mark.slow

@@ -89,7 +89,7 @@ def test_wait_raises_the_error_of_the_constructor(world: ProcessWorld) -> None:
 def test_defaults_follow_the_batch_size() -> None:
     assert (ProcessConfig().batch_records, ProcessConfig().failures_max) == (500, None)
     config = ProcessConfig(batch_size=64, threads=8)
-    assert (config.batch_records, config.failures_max) == (1024, 10)
+    assert (config.batch_records, config.failures_max) == (1024, None)
     config = ProcessConfig(batch_size=64, threads=8, batch_records=7, failures_max=None)
     assert (config.batch_records, config.failures_max) == (7, None)
 

@@ -7,7 +7,7 @@ import pytest
 
 import raftlog
 from raftlog import EventTime, Output, State, joins, serde, windows
-from raftlog.errors import ConfigError, StateMismatch
+from raftlog.errors import ConfigError, InvalidRecord, StateMismatch
 from raftlog.processing.engine.function import KeyedFunction
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stateful_stage.topic import StateTopic
@@ -93,7 +93,7 @@ def test_a_window_that_cannot_be_written_affects_no_other(size):
         world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
         world.write(at(0, 1000, 2000, 3000))
         window = windows.hopping(size, "1s", lambda n, _: n + 1, 0, key=key_of)
-        world.process(window, "drain", event_time=EventTime("1h"))
+        world.process(window, "drain", event_time=EventTime("1h"), dead_letter_on=InvalidRecord)
         assert [each[2] for each in world.windows()] == [1000, 3000, 4000, 5000][: 3 if size == "1s" else 4]
         assert world.values("in.dead") == ["[[1000,2000,1]]" if size == "1s" else "[[0,2000,2]]"]
         assert not any(
@@ -525,7 +525,12 @@ def test_a_window_in_format_1_is_continued_and_survives_a_failed_output(world):
     world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
     leave_state_of_release_1_1(world, b"999 [[0,1000,2],[1000,2000,3]]")
     world.add("a", at=1500)
-    world.process(windows.tumbling("1s", lambda n, _: n + 1, 0, key=key_of), "drain", event_time=ON_TIME)
+    world.process(
+        windows.tumbling("1s", lambda n, _: n + 1, 0, key=key_of),
+        "drain",
+        event_time=ON_TIME,
+        dead_letter_on=InvalidRecord,
+    )
     assert world.windows() == [(b"a", 1000, 2000, 4)]
     assert world.values("in.dead") == ["[[0,1000,2]]"]
 

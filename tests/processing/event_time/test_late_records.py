@@ -5,7 +5,7 @@ import json
 import pytest
 
 from raftlog import EventTime, State, agg, joins, regroup, serde, windows
-from raftlog.errors import ProcessingFailed
+from raftlog.errors import InvalidRecord, ProcessingFailed
 from raftlog.testing import ProcessDriver
 from tests.processing.event_time.event_time_kit import at
 from tests.processing.stateful_stage.state_kit import COUNT, StateWorld
@@ -80,7 +80,9 @@ def test_where_drops_records_that_have_no_time(world, ping, timestamp):
     world.write((b"k", each, 0) for each in [ping, click, ping, b'{"type":"click"}', click, *[ping] * 30])
     clicks = regroup("in", where=lambda record: record.value is not None and record.value["type"] == "click")
     settings = {"event_time": EventTime(0, timestamp), "value_deserializer": serde.json}
-    stats = world.process(COUNT, "drain", (clicks, "out", "g"), **settings)
+    stats = world.process(
+        COUNT, "drain", (clicks, "out", "g"), dead_letter_on=(InvalidRecord, KeyError), **settings
+    )
     assert (stats.dead_letters, stats.late, [each[3] for each in world.windows()]) == (1, 0, [2])
 
 

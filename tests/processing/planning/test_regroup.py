@@ -15,7 +15,14 @@ import pytest
 from raftlog import EventTime, KeyState, Output, Record, State, joins, regroup, serde, windows
 from raftlog.client.admin.health.groups import backlogs, scattered_keys
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.errors import ConfigError, GroupNotEmpty, ProcessingFailed, StateMismatch, UnknownTopic
+from raftlog.errors import (
+    ConfigError,
+    GroupNotEmpty,
+    InvalidRecord,
+    ProcessingFailed,
+    StateMismatch,
+    UnknownTopic,
+)
 from raftlog.processing.planning.stages import plan_stages
 from raftlog.testing import ProcessDriver
 from tests.client.admin.health_kit import found_by
@@ -129,7 +136,10 @@ def test_a_field_becomes_the_key(world: World, settings: Any, is_json: bool) -> 
         settings = {**settings, "value_deserializer": lambda data: json.loads(zlib.decompress(data))}
     names = regroup("in", "order.item"), "out", "g"
     world.process(
-        lambda each: each.value if is_json else json.dumps(each.value).encode(), names=names, **settings
+        lambda each: each.value if is_json else json.dumps(each.value).encode(),
+        names=names,
+        dead_letter_on=InvalidRecord,
+        **settings,
     )
     assert {each.key.decode(): each.value for each in world.records()} == dict(
         zip(["Tée", "7", "true"], values[::2], strict=True)

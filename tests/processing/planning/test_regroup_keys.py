@@ -159,7 +159,7 @@ def paid_sales(key):
 def test_a_misspelt_key_behind_a_filter_ends_a_run_and_can_be_corrected(world, settings, key, kept):
     world.write((None, value, 0) for value in [FREE, SALE, FREE] * kept)
     with pytest.raises(ProcessingFailed, match="offset 1"):
-        world.process(lambda _: b"", names=paid_sales(key), **JSON, **settings)
+        world.process(lambda _: b"", names=paid_sales(key), on_error="raise", **JSON, **settings)
     stats = world.process(lambda _: b"", names=paid_sales("shop"), **JSON, **settings)
     assert (stats.records_out, stats.dead_letters) == (kept, 0)
 

@@ -217,7 +217,7 @@ def test_a_timer_is_not_retried(world):
 def test_a_retried_window_is_written_once(world, codec):
     def run(key_of):
         window = windows.hopping("2s", "1s", lambda n, _: n + 1, 0, serde=codec, key=key_of)
-        return world.process(window, "drain", event_time=EventTime(0), inherit_metadata=True)
+        return world.process(window, "drain", event_time=EventTime(0), inherit_metadata=True, retries=0)
 
     def fails_once_a_second(key, start, end):
         return broken(key) if start == 1000 else key

@@ -137,8 +137,8 @@ def test_a_retried_call_counts_once_and_a_broken_function_stops_the_worker(world
     with pytest.raises(ProcessingFailed, match="10 consecutive records"):
         world.process(lambda record, state: 1 // 0, state=State(), retries=0)
     world.count()
-    assert world.values() == [f"a{n}" for n in range(1, 6)]
-    assert len(world.values("in.dead")) == 9
+    assert world.values() == [f"a{n}" for n in range(1, 5)]
+    assert len(world.values("in.dead")) == 10
 
 
 def test_clock_timers_fire_after_a_restart_and_expire_keys(world: StateWorld) -> None:

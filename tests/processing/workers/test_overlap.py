@@ -11,7 +11,7 @@ import pytest
 
 from raftlog import Output, Record, State, aio
 from raftlog.client.producer.transaction_manager import TransactionManager
-from raftlog.errors import TransactionAborted
+from raftlog.errors import InvalidRecord, TransactionAborted
 from tests.client.transaction_kit import OTHER, TOPIC
 from tests.processing.stateful_stage.state_kit import StateWorld
 from tests.processing.workers.workers_kit import GROUP, STEPS, ProcessWorld, expected, upper
@@ -162,7 +162,7 @@ def test_only_the_rejected_output_of_a_batch_becomes_a_dead_letter(cause: str) -
         config = {"max_message_bytes": 1024, "cleanup_policy": "compact"}
         world.ask(lambda log: log.alter_topic("out", config))
         world.write((b"k", value, 0) for value in (b"a", b"b", b"c", b"d", b"last"))
-        stats = world.process(make, batch_records=3)
+        stats = world.process(make, batch_records=3, dead_letter_on=InvalidRecord)
         dead = ["d", "last"] if cause == "no key" else ["last"]
         assert (world.values("in.dead"), stats.records_out) == (dead, 5 - len(dead))
 

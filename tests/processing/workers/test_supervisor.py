@@ -210,17 +210,17 @@ def test_workers_that_make_progress_are_replaced_without_limit(pool: Pool) -> No
 @pytest.mark.parametrize(
     ("failure", "workers"),
     [
-        (ProcessingFailed("broken", consecutive_failures=10), 11),
-        (WorkerLost("segmentation fault"), 14),
+        (ProcessingFailed("broken", consecutive_failures=10, is_error_named=False), 11),
+        (ProcessingFailed("bad records", consecutive_failures=1000, is_error_named=True), 1),
         (ProcessingFailed("on_error is raise"), 1),
-        (ProcessingFailed("still down", consecutive_failures=10, outage_s=60.0), 1),
+        (ProcessingFailed("still down", outage_s=180.0), 1),
         (OSError("no weights"), 1),
     ],
 )
 def test_failures_without_progress_end_the_pipeline(pool: Pool, failure: Exception, workers: int) -> None:
     pool.lag, pool.failure = 100, failure
     pool.start((1, 1))
-    pool.sizes(60)
+    pool.sizes(150)
     assert str(failure) in str(pool.run.result())
     assert (len(pool.workers), pool.alive) == (workers, [])
 
@@ -280,16 +280,16 @@ def test_an_added_worker_that_cannot_load_does_not_stop_the_others(pool, until):
     assert pool.run.result().records_in == 3000 if until else pool.alive == pool.workers[:1]
 
 
-def test_a_bounded_run_gives_up_after_a_minute_without_a_worker(pool):
+def test_a_bounded_run_gives_up_after_three_minutes_without_a_worker(pool):
     pool.lag = 10_000
     pool.start((2, 2), "end")
     pool.sizes(5)
     pool.load_failure = HUB_IS_DOWN
     for worker in pool.alive:
         worker.kill()
-    pool.sizes(55)
+    pool.sizes(175)
     assert not pool.run.done()
-    pool.sizes(20)
+    pool.sizes(40)
     error = pool.run.result()
     assert isinstance(error, ProcessingFailed)
     assert "new workers fail to load. The last failure: 503 from the model hub" in str(error)
@@ -326,27 +326,26 @@ def test_a_bounded_run_counts_failed_workers_however_long_they_ran(pool):
     for _ in range(15):
         pool.loop.run_for(150)
         pool.workers[-1].kill()
-    assert "replaced 13 times" in str(pool.run.result())
+    assert "replaced 10 times" in str(pool.run.result())
 
 
-def test_failures_max_none_turns_the_limit_off(pool):
+def test_workers_that_keep_dying_are_replaced_with_a_backoff_and_without_limit(pool):
     pool.lag, pool.failure = 100, WorkerLost("segmentation fault")
-    pool.start((1, 1), failures_max=None)
-    pool.sizes(200)
-    assert len(pool.workers) > 20
+    pool.start((1, 1))
+    pool.sizes(400)
+    assert 14 <= len(pool.workers) <= 23
     assert not pool.run.done()
 
 
-@pytest.mark.parametrize("settings", [{}, {"failures_max": None}])
 @pytest.mark.parametrize("until", [None, "end"])
-def test_workers_with_hung_calls_are_replaced_without_limit_unless_the_run_is_bounded(pool, until, settings):
+def test_workers_with_hung_calls_are_replaced_without_limit_unless_the_run_is_bounded(pool, until):
     pool.lag, pool.failure = 100, ProcessingFailed("calls hang", abandoned_threads=8)
-    pool.start((1, 1), until, **settings)
-    pool.sizes(100)
+    pool.start((1, 1), until)
+    pool.sizes(400)
     if until:
         assert "replaced 10 times without a successful record" in str(pool.run.result())
     else:
-        assert len(pool.workers) > 20
+        assert len(pool.workers) >= 14
         assert not pool.run.done()
 
 
@@ -382,7 +381,7 @@ def test_an_error_that_stops_the_pool_lets_the_other_workers_close(pool):
 
 
 def test_a_worker_that_cannot_begin_closes_its_model(pool, monkeypatch):
-    async def fail(_):
+    async def fail(*_):
         raise OSError("no connection")
 
     monkeypatch.setattr(FakeWorker, "begin", fail)
