@@ -119,7 +119,6 @@ nav:
           - docs/reference/formats.md
           - docs/reference/workers.md
           - docs/reference/batches.md
-          - docs/reference/failure-rules.md
           - docs/reference/state-rules.md
           - docs/reference/event-time-rules.md
           - docs/reference/stages.md

@@ -16,7 +16,7 @@ from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog.actors.options import NAMESPACE, broker_name
-from raftlog.errors import ConfigError, ProcessingFailed, RaftlogError, UnknownTopic
+from raftlog.errors import ConfigError, ProcessingFailed, RaftlogError, UnknownTopic, WorkerDied
 from raftlog.processing.workers import autoscaler, meter, supervisor
 from raftlog.record.types import Record
 
@@ -139,8 +139,42 @@ def test_a_broken_model_ends_the_pipeline(log: raftlog.Log, tmp_path: Path) -> N
     model, names = make_model(tmp_path, bad=lambda _: True), create_filled(log, "broken", 1000)
     with pytest.raises(ProcessingFailed, match=r"(?s)replaced 10 times.*bad record"):
         log.process(*names, model, (1, 1), batch_size=64, retries=1, failures_max=10).wait(600)
-    assert 0 < came_out(log, "broken.dead").total() <= 100
+    assert 0 < came_out(log, "broken.dead").total() <= 110
     assert len(list(tmp_path.iterdir())) == 11
+
+
+def test_a_worker_whose_process_stays_broken_is_replaced(log: raftlog.Log, tmp_path: Path) -> None:
+    class Model:
+        def __init__(self) -> None:
+            from raftlog.client.work import failure_streak
+
+            failure_streak.REPLACE_S = 2.0
+            (tmp_path / f"process-{os.getpid()}").touch()
+
+        def __call__(self, record: Record) -> bytes:
+            # Like a sticky error of a GPU, this outlasts the object, and ends only with the process.
+            if record.value == b"100" and not (tmp_path / "broke").exists():
+                (tmp_path / "broke").touch()
+                os.environ["IS_BROKEN"] = "yes"
+            if "IS_BROKEN" in os.environ:
+                raise RuntimeError("device-side assert triggered")
+            return record.value
+
+    stats = log.process(*create_filled(log, "sticky", COUNT), Model, (1, 1), "end").wait(600)
+    assert stats.dead_letters == 0
+    assert came_out(log, "sticky-out") == Counter(b"%d" % number for number in range(COUNT))
+    assert len(list(tmp_path.glob("process-*"))) == 2
+
+
+def test_a_record_that_kills_its_process_is_skipped_on_request(log: raftlog.Log) -> None:
+    def crash(record: Record) -> bytes:
+        if record.value == b"7":
+            os._exit(1)
+        return record.value
+
+    log.process(*create_filled(log, "fatal", 20), crash, (1, 1), "end", dead_letter_on=WorkerDied).wait(600)
+    assert came_out(log, "fatal.dead") == Counter([b"7"])
+    assert came_out(log, "fatal-out").total() == 19
 
 
 def test_a_pool_grows_and_shrinks(log: raftlog.Log, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -104,7 +104,17 @@ def reports_on_programs(cluster: d.ClusterDescription) -> Iterator[Health]:
     stage = replace(GROUP, name="raftlog.stage.g.in")
     between_stages = replace(GROUP, offsets=[replace(OFFSET, topic=internal_topic_of(stage.name))])
     for groups in (
-        [replace(GROUP, processor=replace(PROCESSOR, state="waiting", has_tried_all=True))],
+        [
+            replace(
+                GROUP,
+                processor=replace(
+                    PROCESSOR,
+                    state="waiting",
+                    record="in[0] offset 3",
+                    skip_argument="dead_letter_on=KeyError",
+                ),
+            )
+        ],
         [replace(GROUP, processor=replace(PROCESSOR, state="stuck", event_time=event_time))],
         [replace(GROUP, processor=replace(PROCESSOR, has_scattered_keys=True, doubt="no match"))],
         [replace(GROUP, presence="lost", stalled_s=LONG_S, offsets=[table])],
