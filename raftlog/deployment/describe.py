@@ -14,7 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.protocol import LoopId
 from raftlog.deployment import changes, decide, verdict
 from raftlog.deployment.declaration import Declaration, Run, Version
-from raftlog.deployment.observed import Job
+from raftlog.deployment.observed import Job, storable
 from raftlog.deployment.progress import Group, Watch, stall_s, stored_id
 from raftlog.deployment.status import DeploymentStatus, JobStatus, LoopStatus, State, VersionStatus
 from raftlog.errors import RaftlogError
@@ -110,9 +110,10 @@ def status_of(
     # The replica counts and loops describe the version that may take records now, or else the current one, or
     # else the newest one.
     shown = _shown_version(declaration, jobs, context.watch)
-    stalled_ids = {group.id for group in shown.stalled_groups}
+    waits = _waits_of_ordered_workers(shown.jobs, progress)
+    stalled_ids = {group.id for group in shown.stalled_groups} | waits.keys()
     loops = tuple(_loop_statuses(declaration, shown.jobs, progress, stalled_ids))
-    state, detail = _state_of(declaration, shown, loops, jobs, context)
+    state, detail = _state_of(declaration, shown, loops, waits, jobs, context)
 
     return DeploymentStatus(
         name=declaration.name,
@@ -137,6 +138,7 @@ def _state_of(
     declaration: Declaration,
     shown: _ShownVersion,
     loops: Sequence[LoopStatus],
+    waits: Mapping[LoopId, str],
     jobs: Mapping[str, Job],
     context: decide.Context,
 ) -> tuple[State, str]:
@@ -151,7 +153,7 @@ def _state_of(
         return "deploying", _deploy_detail(declaration, shown.jobs, jobs, context)
     if declaration.mode == "failed" or declaration.current is None:
         return "failed", ""
-    return _state_of_active(shown, loops, context)
+    return _state_of_active(shown, loops, waits, context)
 
 
 def _shown_version(declaration: Declaration, jobs: Mapping[str, Job], watch: Watch) -> _ShownVersion:
@@ -166,8 +168,24 @@ def _shown_version(declaration: Declaration, jobs: Mapping[str, Job], watch: Wat
     return _ShownVersion(version, runs=runs, jobs=own_jobs, running_replicas=running, stalled_groups=stalled)
 
 
+def _waits_of_ordered_workers(jobs: Sequence[Job], progress: Mapping[LoopId, Progress]) -> dict[LoopId, str]:
+    """Return a sentence for each group in which an ordered worker is waiting at a record."""
+    waits = {}
+    for loop_id in (stored_id(loop.id) for job in jobs for loop in job.loops if loop.is_ordered):
+        processor = progress.get(loop_id, Progress()).processor
+        workers = () if processor is None else processor.workers
+        waiting = [worker for worker in workers if worker.state == WAITING and worker.record is not None]
+        if waiting:
+            worker = max(waiting, key=lambda worker: worker.for_s)
+            sentence = f"group {loop_id.group} is waiting at {worker.record}: {storable(worker.error or '')}"
+            if worker.skip_argument is not None:
+                sentence += f"; if the record is bad, deploy with {worker.skip_argument}"
+            waits[loop_id] = sentence
+    return waits
+
+
 def _state_of_active(
-    shown: _ShownVersion, loops: Sequence[LoopStatus], context: decide.Context
+    shown: _ShownVersion, loops: Sequence[LoopStatus], waits: Mapping[LoopId, str], context: decide.Context
 ) -> tuple[State, str]:
     """Return the state and its explanation, for a deployment that should be running."""
     # A new consumer group is kept from starting if it seems to replace one of the previous version's groups.
@@ -175,17 +193,18 @@ def _state_of_active(
         return "stalled", blocked_group.why
 
     replicas = shown.version.program.replicas
-    if shown.stalled_groups and sum(job.state == "running" for job in shown.jobs) == replicas:
+    if waits or (shown.stalled_groups and sum(job.state == "running" for job in shown.jobs) == replicas):
         # Progress is timed in seconds since the supervisor began to watch this version.
         now_s = context.watch.watched_s
-        return "stalled", "; ".join(
-            group.why_no_progress(now_s - group.progress_at_s) for group in shown.stalled_groups
-        )
+        reasons = {
+            group.id: group.why_no_progress(now_s - group.progress_at_s) for group in shown.stalled_groups
+        }
+        return "stalled", "; ".join({**reasons, **waits}.values())
     if len(shown.running_replicas) < replicas:
         return _state_of_starting(shown, context.now_ms)
 
-    if waits := _waits_for_failures(loops):
-        return "waiting", "; ".join(waits)
+    if sentences := _waits_for_failures(loops):
+        return "waiting", "; ".join(sentences)
     return "running", ""
 
 
@@ -206,6 +225,8 @@ def _state_of_starting(shown: _ShownVersion, now_ms: int) -> tuple[State, str]:
     wait_s = min((run.not_before_ms - now_ms for run in restarts), default=0) / 1000
     if wait_s > 0:
         return state, f"the next attempt is in {max(wait_s, 1):.0f} s"
+    if any(run.replaces and run.replica not in shown.running_replicas for run in shown.runs):
+        return state, "the program gets a new process, because all calls of a worker kept failing"
     if any(job.state == "pending" for job in shown.jobs):
         return state, decide.why_pending(shown.version.program)
     return state, ""

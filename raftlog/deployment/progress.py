@@ -9,6 +9,7 @@ and is not checked. This module does no I/O and reads no clock.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, TypeAlias
@@ -16,8 +17,9 @@ from typing import Final, NamedTuple, TypeAlias
 from msgspec.structs import replace
 
 from raftlog.client.work.protocol import LoopId, LoopReport
-from raftlog.deployment.declaration import Declaration, Version
+from raftlog.deployment.declaration import Declaration, OldFailures, Version
 from raftlog.deployment.observed import Job, storable
+from raftlog.deployment.old_failures import Excused, excuse
 from raftlog.util.units import format_rounded_duration
 
 STALL_S_MIN: Final = 120.0
@@ -25,6 +27,8 @@ STALL_S_MIN: Final = 120.0
 ``--timeout`` is shorter.
 """
 _TOPICS_STORED_MAX: Final = 10
+_CATCH_UP_S: Final = 5.0
+"""A group's backlog counts as finished this long after its first progress, because reports arrive late."""
 _OUTAGE_S: Final = 60.0
 """If the supervisor has not checked a deployment for this long, it restarts the stall timers, so that an
 outage is not blamed on the program.
@@ -43,6 +47,8 @@ class Group(NamedTuple):
     Before the group's first progress, the value is 0 if a deploy is in progress. Outside a deploy, it is the
     time at which the group was first seen.
     """
+    excused: Excused = Excused()
+    """During a deploy, the failures that the version has inherited."""
 
     @property
     def succeeded(self) -> int:
@@ -51,9 +57,18 @@ class Group(NamedTuple):
 
     @property
     def lacks_success(self) -> bool:
-        """Whether the group has received records, but has not processed any of them successfully."""
-        has_taken = any(loop.failed_calls or loop.dead_letters or loop.late for loop in self.loops)
+        """Whether the group has received records, but has not processed any of them successfully.
+
+        Records that were already failing before a deploy do not count.
+        """
+        has_taken = self.has_new_failures or any(loop.late for loop in self.loops)
         return has_taken and not self.succeeded
+
+    @property
+    def has_new_failures(self) -> bool:
+        """Whether a call has failed, other than for a record that was already failing before a deploy."""
+        has_failed = any(loop.failed_calls or loop.dead_letters for loop in self.loops)
+        return has_failed and not self.excused.covers_all
 
     @property
     def error_suffix(self) -> str:
@@ -86,6 +101,8 @@ class Group(NamedTuple):
             return f"its workers are stuck while {storable(moving)}"
         if self.lacks_success and any(loop.late for loop in self.loops):
             return "its records were late"
+        if any(not call.is_dead for loop in self.loops for call in loop.failures):
+            return "its calls keep failing"
         return "no record succeeded in that time; if one may take longer, deploy with a larger --timeout"
 
 
@@ -128,6 +145,8 @@ class Watcher:
     _watch_began_at: float = 0.0
     _first_attempt: int | None = None
     _counts: _Counts = field(default_factory=dict)
+    _backlogs: dict[LoopId, tuple[float, int]] = field(default_factory=dict)
+    """For each group of a deploy, when its backlog was finished, and its dead letters up to then."""
 
     def update(
         self,
@@ -174,7 +193,21 @@ class Watcher:
         groups = self._update_groups(
             reports, live_jobs, lags, watched_s=watched_s, new_group_at_s=0.0 if is_confirming else watched_s
         )
+        if rollout is not None and is_confirming:
+            groups = tuple(self._with_excuses(group, rollout.old_failures, now) for group in groups)
         self.watch = Watch(working_version, watched_s, groups, state_move)
+
+    def _with_excuses(self, group: Group, old: Sequence[OldFailures], now: float) -> Group:
+        """Return a group of the version that is being deployed, with the failures that it has inherited."""
+        finished_at, dead_letters = self._backlogs.get(group.id, (math.inf, 0))
+        if group.progress_at_s > 0:
+            finished_at = min(finished_at, now + _CATCH_UP_S)
+        if now <= finished_at:
+            dead_letters = sum(loop.dead_letters for loop in group.loops)
+        self._backlogs[group.id] = finished_at, dead_letters
+
+        own = [failures for failures in old if failures.group == group.id.group]
+        return group._replace(excused=excuse(own, group.loops, dead_letters))
 
     def _discard_progress_of_earlier_deploy(self, first_attempt: int) -> None:
         """Start afresh if a new deploy, identified by the attempt number of its first job, processes records.
@@ -183,6 +216,7 @@ class Watcher:
         """
         if first_attempt != self._first_attempt:
             self._first_attempt = first_attempt
+            self._backlogs = {}
             self.watch = Watch()
 
     def _must_restart_timers(self, working_version: int, state_move: str, now: float) -> bool:

@@ -201,14 +201,16 @@ class Reconciler:
 
         declaration = stored.declaration
         interval_s = _report_interval_s(declaration, report)
-        if any(declaration.job_id(run) == job_id for run in declaration.runs):
+        if run := next((run for run in declaration.runs if declaration.job_id(run) == job_id), None):
             if not self._may_pass_gate(stored, job_id):
                 return Instruction("wait", interval_s)
             jobs = self.jobs.get(declaration.uid, {}).values()
             # The guard blocks new consumer groups that would replace one of the previous version's groups. It
             # is needed only while some of those groups have not been seen in this version.
             guard = verdict.guard_of(declaration.version(report.job.version), jobs)
-            return Instruction("run", interval_s, guard if guard.missing else None)
+            has_passed = any(loop.state == "running" for loop in report.loops)
+            histories = () if has_passed else self._observations.histories_of(run.replaces, self._loop.time())
+            return Instruction("run", interval_s, guard if guard.missing else None, histories)
 
         # The job has no run. Stop it only if this declaration has issued its attempt number. Any other job
         # could belong to a declaration that this supervisor has not read yet.
@@ -430,5 +432,7 @@ def _log_change(before: Declaration, after: Declaration | None) -> None:
         logger.warning("deployment %s: %s", name, visible(after.last_failure.error))
     elif after.rollout is not None and after.rollout != before.rollout:
         logger.info("deployment %s: version %d is %s", name, after.rollout.version, after.rollout.phase)
+    elif any(run.replaces and run not in before.runs for run in after.runs):
+        logger.info("deployment %s: a program whose calls keep failing gets a new process", name)
     elif after.current != before.current:
         logger.info("deployment %s: version %s is current", name, after.current)

@@ -128,6 +128,11 @@ def _verdict_on_working_version(
 ) -> Verdict:
     """Wait a while for the previous version's loops that are missing, and then succeed with any warnings."""
     warnings = list(dict.fromkeys(warning for job in jobs for loop in job.loops for warning in loop.warnings))
+    warnings += [
+        f"group {group.id.group} still has records that were failing before the deploy{group.error_suffix}"
+        for group in watch.groups
+        if group.excused.failing and not group.succeeded
+    ]
     if missing_loops := ", ".join(map(_describe_loop, guard_of(version, jobs).missing)):
         if watch.watched_s < (limit_s := min(MISSING_S, timeout_s)):
             return Verdict(
@@ -145,7 +150,7 @@ def _until_progress_is_proven(watch: Watch, timeout_s: float) -> Verdict | None:
     if watch.watched_s < CONFIRM_S:
         return Verdict(waits_for=f"has to keep working for {CONFIRM_S:g} s")
 
-    unproven = [group for group in watch.groups if group.progress_at_s < CONFIRM_S or group.lacks_success]
+    unproven = [group for group in watch.groups if not _is_proven(group)]
     if not unproven:
         return None
     if is_overdue:
@@ -153,6 +158,12 @@ def _until_progress_is_proven(watch: Watch, timeout_s: float) -> Verdict | None:
     names = ", ".join(group.id.group for group in unproven)
     limit = format_rounded_duration(timeout_s)
     return Verdict(waits_for=f"has until --timeout ({limit}) to show progress in group {names}")
+
+
+def _is_proven(group: Group) -> bool:
+    """Return whether a group has shown progress, or is held up only by records that were already failing."""
+    is_held_up = group.excused.failing > 0 and any(loop.state == "running" for loop in group.loops)
+    return (group.progress_at_s >= CONFIRM_S or is_held_up) and not group.lacks_success
 
 
 def _early_failure(group: Group) -> str | None:
@@ -164,14 +175,15 @@ def _early_failure(group: Group) -> str | None:
 
     name = f"group {group.id.group}"
     loops = group.loops
-    if (dead_letters := sum(loop.dead_letters for loop in loops)) >= DEAD_LETTERS_MAX:
+    dead_letters = sum(loop.dead_letters for loop in loops)
+    if dead_letters - group.excused.dead_letters >= DEAD_LETTERS_MAX:
         return f"{name} wrote {dead_letters} dead letters, and no record succeeded{group.error_suffix}"
 
     if not any(loop.state in ("running", "ended") and loop.for_s >= CONFIRM_S for loop in loops):
         return None
     if (late := sum(loop.late for loop in loops)) >= DEAD_LETTERS_MAX:
         return f"{late} records of {name} were late, and none succeeded within {CONFIRM_S:g} s"
-    if any(loop.failed_calls for loop in loops):
+    if group.has_new_failures:
         return f"calls of {name} failed, and none succeeded within {CONFIRM_S:g} s{group.error_suffix}"
     return None
 

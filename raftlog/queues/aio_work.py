@@ -76,8 +76,8 @@ class AioWork:
         with (
             self._running.registered(self, self._fn.given, self._loop),
             stopped_by_signals(queue),
-            joined_gate(queue._core, queue.stop) as gated,
             self._running.following_failures(self._fn.given, until),
+            joined_gate(queue._core, queue.stop) as gated,
             closing(self._threads),
         ):
             if is_constructed_once(self._fn.given):

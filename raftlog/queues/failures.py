@@ -15,13 +15,14 @@ from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.dead_letters import format_error
-from raftlog.client.work.failure_rule import FailureRule, is_attempt
+from raftlog.client.work.failure_rule import FailureRule, is_attempt, kind_of
 from raftlog.client.work.failure_streak import (
     EXHAUSTED_FAILURES_MAX,
     DeadLetterLimit,
     FailureStreak,
     StreakHistory,
 )
+from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.runner import retry_signal
 from raftlog.config import QueueConfig
 from raftlog.errors import ProcessingFailed, RaftlogError
@@ -77,6 +78,8 @@ class WorkerFailures:
         """Whether a call of ``work`` is running that can get a new object or process."""
         self.gets_new_process = False
         """Whether something restarts the process if ``work`` raises NeedsNewProcess."""
+        self.gated: GatedLoop | None = None
+        """While ``work`` runs in a deployed program, the loop through which it reports its failures."""
         self.is_broken = False
         """Whether the worker must be replaced before it starts another task."""
         self.backs_off = True
@@ -199,9 +202,17 @@ class WorkerFailures:
                 delay_s = min([random_s, *(limit - now for limit in limits if limit > now)])
                 if self.is_broken:
                     delay_s = min(delay_s, FIRST_TASK_DELAY_S)
+        self._tell_deployment(task, error, is_dead=False, delay_s=delay_s)
         if self.paused_until > now:
             self.on_changed()
         return delay_s
+
+    def _tell_deployment(
+        self, task: Task, error: BaseException, *, is_dead: bool, delay_s: float = 0.0
+    ) -> None:
+        if (gated := self.gated) is not None:
+            call_id = task.partition, self._topic, task.offset
+            gated.failures.note(call_id, kind_of(error), is_dead=is_dead, delay_s=delay_s)
 
     def _check_overdue(self, task: Task | None, error: BaseException, now: float) -> None:
         if self.has_end and now >= self._streak.give_up_at:
@@ -214,6 +225,7 @@ class WorkerFailures:
 
     def count_dead_letter(self, task: Task, error: BaseException, *, is_named: bool) -> None:
         """Count a dead letter that ``dead_letter_on`` or ``retries`` has made, for ``failures_max``."""
+        self._tell_deployment(task, error, is_dead=True)
         with self._lock:
             self._streak.note_dead_letter(self._clock_s())
             self._overdue = None

@@ -243,6 +243,9 @@ class RunningTasks:
 
         context = self._core.context
         problem = f"all its calls keep failing, most recently with {context.counts.last_error}"
+        if failures.gated is not None:
+            failures.gated.ask_for_new_process(problem)
+            return False
         if failures.gets_new_process:
             raise NeedsNewProcess(
                 f"the worker of queue {context.topic!r} needs a new process, because {problem}",

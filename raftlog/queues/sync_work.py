@@ -158,8 +158,8 @@ class WorkThreads:
             running.registered(self, self._fn.given, None),
             stopped_by_signals(queue),
             closing(self._coroutines),
-            joined_gate(queue._core, queue.stop) as gated,
             running.following_failures(self._fn.given, until),
+            joined_gate(queue._core, queue.stop) as gated,
             closing(self._first_thread),
         ):
             if is_constructed_once(self._fn.given):

@@ -33,6 +33,8 @@ class ProgramJob(FakeJob):
     async def _run(self):
         try:
             await self.site.programs[self.behaviour](self.site.connect(self.job.id))
+        except SystemExit:  # The supervisor has stopped a loop with ``until``.
+            return None
         except Exception as error:  # noqa: BLE001
             return describe_error(error)
 

@@ -73,6 +73,11 @@ def _source_name_of(kind: type[BaseException]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
 
+def kind_of(error: BaseException) -> str:
+    """Return the classes that would skip an exception, as a name that is the same in every process."""
+    return ", ".join(sorted({_source_name_of(_class_to_name(leaf)) for leaf in _leaves_of(error)}))
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FailureRule:
     """What a program has said about failures. The fields have the meanings of the settings."""

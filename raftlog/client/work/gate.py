@@ -26,12 +26,14 @@ from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.client.cluster.ending import cancel_abort_after_sigterm, protect_exit_from_sigterm
+from raftlog.client.work.failure_ledger import FailureLedger
 from raftlog.client.work.protocol import (
     REPORT_INTERVAL_S,
     VARIABLE,
     GroupGuard,
     Instruction,
     JobIdentity,
+    LoopHistory,
     LoopId,
     LoopReport,
     LoopState,
@@ -103,6 +105,13 @@ class GatedLoop:
         """Whether the supervisor has stopped the loop."""
         self.warnings: tuple[str, ...] = ()
         """Warnings for the user of ``raftlog deploy``. See :attr:`LoopReport.warnings`."""
+        self.is_ordered = False
+        """See :attr:`LoopReport.is_ordered`."""
+        self.failures: Final = FailureLedger(gate.clock)
+        self.history = b""
+        """What the loop passes on to a replacement. The loop sets this before it ends."""
+        self._broken_at_successes: int | None = None
+        """The loop's count of successes when it asked for a new process, or None if it has not asked."""
         self._gate = gate
         self._stop = stop
         self._progress = progress
@@ -135,6 +144,22 @@ class GatedLoop:
         """Wait like :meth:`wait`, without blocking the event loop."""
         while not (is_stopped() or self.try_to_pass()):  # noqa: ASYNC110  see _WAIT_POLL_S
             await asyncio.sleep(_WAIT_POLL_S)
+
+    def take_history(self) -> tuple[bytes, float] | None:
+        """Return the history of the loop that this one replaces and its age in seconds, or None."""
+        with self._gate.lock:
+            history, ended_at = self._gate.histories.pop(self.id, (b"", 0.0))
+        return (history, self._gate.clock() - ended_at) if history else None
+
+    def ask_for_new_process(self, problem: str) -> None:
+        """Ask the supervisor to replace the program's process. A later success withdraws the request.
+
+        The loop keeps retrying meanwhile. The supervisor stops it together with the program's other loops,
+        as in a deploy, so the program sees no error.
+        """
+        log.warning("group %s: the program needs a new process, because %s", self.id.group, problem)
+        self._broken_at_successes = self._progress().succeeded
+        self._gate.note_change()
 
     def end(self, error: BaseException | None = None, *, is_finished: bool = True) -> None:
         """Record that the processing loop has ended. If ``error`` is given, the loop counts as failed.
@@ -218,6 +243,10 @@ class GatedLoop:
             is_retrieved=state != "ended" and self._is_retrieved,
             is_finished=state != "ended" or self._is_finished,
             warnings=tuple(map(_wire_text, self.warnings)),
+            is_ordered=self.is_ordered,
+            failures=self.failures.calls(has_succeeded=progress.succeeded > 0),
+            needs_new_process=state == "running" and self._broken_at_successes == progress.succeeded,
+            history=self.history if self.was_stopped else b"",
         )
 
     def _current_progress(self) -> Progress:
@@ -235,6 +264,8 @@ class Gate:
         """The lock is reentrant, because the garbage collector may end a stream at any point."""
         self.is_open = False
         self.guard = GroupGuard()
+        self.histories: dict[LoopId, tuple[bytes, float]] = {}
+        """The history of each loop of the process that this one replaces, and when that loop has ended."""
         self.error: str | None = None
         """The uncaught exception with which the process is ending."""
         self.has_changed = True
@@ -343,10 +374,15 @@ class Gate:
             self._is_closed_for_good |= instruction.action == "stop"
             if instruction.action == "run":
                 self.guard = instruction.guard or GroupGuard()
+                if not self.is_open:
+                    self._keep(instruction.histories)
             self.is_open = (self.is_open or instruction.action == "run") and not self._is_closed_for_good
             to_stop = list(self._loops) if self._is_closed_for_good else []
         for loop in to_stop:
             loop._stop_if_running()
+
+    def _keep(self, histories: tuple[LoopHistory, ...]) -> None:
+        self.histories = {history.id: (history.value, self.clock() - history.age_s) for history in histories}
 
 
 class Reporter:

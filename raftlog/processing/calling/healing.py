@@ -49,6 +49,7 @@ class Healer:
         self._random: Final = random
         self._on_ended: Final = on_ended
         self._gets_new_process = False
+        self._ask_for_process: Callable[[str], None] | None = None
         self._task: asyncio.Task[None] | None = None
         policy.is_replaceable = caller.is_class
 
@@ -61,10 +62,19 @@ class Healer:
         """Replace the whole process from now on. The worker ends with NeedsNewProcess for that."""
         self._gets_new_process = self._policy.is_replaceable = True
 
+    def ask_for_new_processes(self, ask: Callable[[str], None]) -> None:
+        """Call ``ask`` with the reason instead of replacing anything. The worker continues meanwhile."""
+        self._ask_for_process = ask
+        self._policy.is_replaceable = True
+
     def replace(self) -> None:
         """Begin the replacement. No call may be running."""
         self._policy.note_replaced()
         problem = f"all calls of a worker keep failing, most recently with {self._report.last_error()}"
+        if self._ask_for_process is not None:
+            self._ask_for_process(problem)
+            self._on_ended(None)
+            return
         if self._gets_new_process:
             self._on_ended(NeedsNewProcess(problem, hint="", topic=None, partition=None, offset=None))
             return

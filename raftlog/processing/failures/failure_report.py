@@ -11,11 +11,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import dead_letter, dead_letter_topic_for, format_error
-from raftlog.client.work.failure_rule import FailureRule
+from raftlog.client.work.failure_ledger import FailureLedger
+from raftlog.client.work.failure_rule import FailureRule, kind_of
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.failures.failure_policy import FailingCall
-from raftlog.processing.item import Item, place_of, stored_record
+from raftlog.processing.item import Item, call_id, place_of, stored_record
 from raftlog.record.types import Record
 from raftlog.record.worker_status import FRAMES_MAX, Frames, RecentCount, WorkerReport
 from raftlog.util.visible import redact_secrets
@@ -88,6 +89,8 @@ class FailureReport:
         self._dead_letter_count = 0
         self._last_error: tuple[str, Frames] | None = None
 
+        self.ledger: FailureLedger | None = None
+        """Lists the failed calls, if a deployment may need them."""
         self.skipped = RecentCount()
         """The records that were deleted before the worker could read them."""
         self.skipped_stored = RecentCount()
@@ -131,6 +134,8 @@ class FailureReport:
         item.value = None
         item.outputs = [dead_letter(record, topic, group=self._group, error=error, attempts=attempts)]
         item.is_dead = item.is_done = True
+        if self.ledger is not None:
+            self.ledger.note(call_id(item.record), kind_of(error), is_dead=True)
 
     def log_dead_letter(self, item: Item[Any], now: float) -> None:
         """Log a dead letter that has been committed.
@@ -239,6 +244,9 @@ class FailureReport:
         """Note a failed call that will be repeated. Log it, unless a similar one was logged just now."""
         call.reason = reason_of(error)
         self.note_error(call.reason, now)
+        if self.ledger is not None:
+            delay_s = max(call.due_at - now, 0.0)
+            self.ledger.note(call_id(call.record), kind_of(error), is_dead=False, delay_s=delay_s)
 
         logged = self._logged_classes
         is_new_class = type(error) not in logged and len(logged) < _LOGGED_CLASSES_MAX

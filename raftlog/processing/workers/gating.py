@@ -9,7 +9,10 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import BACKOFF
@@ -19,6 +22,7 @@ from raftlog.client.work.protocol import LoopId
 from raftlog.client.work.topic_lookup import look_up_topics
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RaftlogError
+from raftlog.processing.failures.failure_policy import FailureHistory, FailurePolicy
 from raftlog.processing.planning.reshaping import preview_pipeline
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.meter import Meter
@@ -80,7 +84,22 @@ def join_gate(
             moving=stats.moving,
         )
 
-    return gate.join(loop_id_of(work), stop, progress)
+    gated = gate.join(loop_id_of(work), stop, progress)
+    if gated is not None:
+        gated.is_ordered = work.config.order == "partition"
+    return gated
+
+
+@contextmanager
+def passing_on_history(gated: GatedLoop, policy: FailurePolicy) -> Iterator[None]:
+    """Continue the failures of the process that this one replaces, and pass them on after the block."""
+    clock = asyncio.get_running_loop().time
+    if (inherited := gated.take_history()) is not None:
+        encoded, age_s = inherited
+        history = msgspec.msgpack.decode(encoded, type=FailureHistory)
+        policy.resume(history._replace(streak=history.streak.aged(age_s)), clock())
+    yield
+    gated.history = msgspec.msgpack.encode(policy.history(clock()))
 
 
 async def check_before_start(

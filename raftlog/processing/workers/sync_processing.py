@@ -105,7 +105,8 @@ class ThreadProcessing(Processing):
 
         async def snapshot() -> Report:
             loop = self._loop
-            return Report(replace(loop.stats), loop.busy_s(), self._run.done(), loop.failure_history())
+            stats = replace(loop.stats)
+            return Report(stats, loop.busy_s(), self._run.done(), loop.failure_history(), loop.failed_calls())
 
         return self._io.call(snapshot())
 
