@@ -104,6 +104,9 @@ def test_each_setting_has_a_flag_and_the_defaults_are_those_of_the_method() -> N
         ("os:rendr", "os.py does not define 'rendr'"),
         ("os:sep", "must be callable"),
         ("os:getpid", "must take one argument"),
+        ("os:fspath --dead-letter-on Nope", "cannot find 'Nope'"),
+        ("os:fspath --dead-letter-on os.sep", "needs an exception class"),
+        ("os:fspath --failures-max 0", "failures_max"),
         ("os:fspath --order random", "order"),
         ("os:fspath --serde yaml", "for jobs/videos.py, got 'yaml'"),
     ],
@@ -222,3 +225,107 @@ def test_a_class_works_until_the_end_at_a_rate_in_celerys_notation(cluster, star
         assert "leaves 1 unfinished tasks" in errors
         assert [queue.result(each, 0) for each in ids] == [b"ok"] * 3
     assert cluster.log.describe_queue("batch").settings["rate_limit"] == 100
+
+
+BROKEN = """
+import json, os, pathlib, threading
+from raftlog.client.work import failure_streak
+
+failure_streak.REPLACE_S = 0.0
+starts = pathlib.Path("starts")
+with starts.open("a") as file:
+    file.write("x")
+START = len(starts.read_text())
+
+class Unreadable(Exception):
+    pass
+
+def picky(task):
+    if task.value == b"own":
+        raise Unreadable
+    return json.loads(task.value)["name"]
+
+class Sticky:
+    def __init__(self):
+        if START == 2:
+            raise OSError("the database is still down")
+
+    def __call__(self, task):
+        if START == 1:
+            os.chdir("/")
+            raise RuntimeError("CUDA error")
+        history = task._owner._failures.history()
+        return f"{os.getpid()} {START} {history.replacements} {history.failing_s > 0}"
+
+def always(task):
+    raise RuntimeError("CUDA error")
+
+if START == 2 and pathlib.Path("hang").exists():
+    print("importing again", flush=True)
+    threading.Event().wait()
+"""
+
+
+@pytest.mark.slow
+def test_a_broken_worker_continues_in_a_new_process_with_its_history(cluster, start, tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text(BROKEN)
+    cluster.log.create_topic("sticky", partitions=1)
+    with cluster.log.queue("sticky") as queue:
+        task = queue.put("a")
+        worker = start("broken:Sticky --queue sticky --until end")
+        _, errors = worker.communicate(timeout=PATIENCE_S)
+        assert worker.returncode == 0, errors
+        assert queue.result(task, 0) == b"%d 3 1 True" % worker.pid
+    assert "needs a new process" in errors
+    assert "cannot start, and will be replaced: OSError: the database is still down" in errors
+    assert "NeedsNewProcess" not in errors
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "code"), [("", 0), ("--until end", 1)])
+@pytest.mark.parametrize("moment", ["needs a new process", "importing again"])
+def test_sigterm_ends_a_worker_that_is_being_replaced(
+    cluster, start, tmp_path: Path, options: str, code: int, moment: str
+) -> None:
+    (tmp_path / "broken.py").write_text(BROKEN)
+    (tmp_path / "hang").touch()
+    topic = f"replaced-{code}-{len(moment)}"
+    cluster.log.create_topic(topic, partitions=1)
+    with cluster.log.queue(topic) as queue:
+        queue.put("a")
+    worker = start(f"broken:always --queue {topic} {options}")
+    read_until(worker.stdout if moment == "importing again" else worker.stderr, moment)
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == code
+
+
+@pytest.mark.slow
+def test_dead_letter_on_takes_the_names_that_the_log_advises(cluster, start, tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text(BROKEN)
+    cluster.log.create_topic("picky", partitions=1)
+    names = ("KeyError", "json.decoder.JSONDecodeError", "broken.Unreadable", "broken:Unreadable")
+    arguments = "broken:picky --queue picky --until end --threads 1"
+    arguments += "".join(f" --dead-letter-on {name}" for name in names)
+    with cluster.log.queue("picky") as queue:
+        *_, good = queue.put_many(["{}", "{", "own", '{"name": "a"}'])
+        assert start(arguments).wait(PATIENCE_S) == 0
+        assert queue.result(good, 0) == b"a"
+        assert [letter.attempts for letter in cluster.log.dead_letters("picky")] == [1, 1, 1]
+
+        queue.put_many(["{}"] * 5)
+        worker = start(f"{arguments} --failures-max 2")
+        assert "after 2 consecutive tasks became dead letters" in worker.communicate()[1]
+        assert worker.returncode == 1
+
+
+@pytest.mark.slow
+def test_a_worker_keeps_the_stored_settings_that_it_does_not_pass(cluster, start) -> None:
+    def stored_after(options: str) -> tuple:
+        assert start(f"jobs:render --queue stored --until end {options}").wait(PATIENCE_S) == 0
+        settings = cluster.log.describe_queue("stored").settings
+        return settings["retries"], settings["time_limit"]
+
+    cluster.log.create_topic("stored", partitions=1)
+    assert stored_after("--retries 3") == (3, None)
+    assert stored_after("--time-limit 1m") == (3, 60)
+    assert stored_after("--retries none") == (None, 60)
