@@ -131,8 +131,8 @@ def retry(
     new tasks with a full set of attempts, and are rejected if another consumer group reads the topic.
 
     A processor's function receives the original record, with its topic, partition, offset and timestamp. If
-    the record fails again, it becomes a new dead letter, even during an outage, and counts towards
-    failures_max if that or retries is set.
+    it fails again, it follows the same rule as any record: the call is repeated until it succeeds, unless
+    dead_letter_on or retries makes the record a new dead letter.
 
     Retries wait in the queue raftlog.retry.GROUP.SOURCE, which the first retry creates. They count as the
     processor's lag, and wake a pool that has no workers. Delete that topic when you retire the group. A
@@ -145,6 +145,9 @@ def retry(
     writes the result with its old timestamp, which is late in a next stage. Another timer's dead letter
     (dead.offset is -1) cannot be retried. With your own on_timer, the key has kept its state, so write a
     record that sets the timer again.
+
+    A join's record is rejected if the watermark has passed it, because the join has freed its matches. The
+    rows of an as_of join's table can always be retried. A dead letter that is rejected stays listed.
     """
     chosen = _selected_dead_letters(letters, every)
     with connected(ctx, cluster) as log:

@@ -347,6 +347,14 @@ def _processor_lines(processor: ProcessorDescription) -> Iterator[str]:
         if processor.has_current_error:
             for file, line, function in processor.frames:
                 yield f"  {file}:{line} in {function}"
+    if processor.skip_argument is not None:
+        yield f"if the record is bad, pass {processor.skip_argument} to make it a dead letter"
+
+    # The lines above describe the worker that has waited longest. Others may wait for other reasons.
+    for worker in processor.workers:
+        if worker.state == "waiting" and worker.record not in (None, processor.record):
+            advice = "" if worker.skip_argument is None else f" (to skip it, pass {worker.skip_argument})"
+            yield f"also waiting at {worker.record}: {worker.error}{advice}"
 
     # Only a processor that uses event time has these statistics.
     if (times := processor.event_time) is not None:

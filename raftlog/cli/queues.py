@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Literal, cast
 
@@ -101,7 +101,7 @@ def describe(
     cluster: ClusterOption = "default",
     as_json: JsonOption = False,
 ) -> None:
-    """Show a queue's settings and workers, and its tasks in each partition."""
+    """Show a queue's failing tasks, settings and workers, and its tasks in each partition."""
     with connected(ctx, cluster) as log:
         described = log.describe_queue(topic, group)
     if as_json:
@@ -114,6 +114,16 @@ def _format_setting(name: str, value: object) -> str:
     if isinstance(value, float):
         return format_duration(value) if name in ("retry_delay", "time_limit") else f"{value:g} per second"
     return "-" if value is None else str(value)
+
+
+def _failing_task_lines(queue: QueueDescription) -> Iterator[str]:
+    """Yield the lines that name the failing tasks, their errors, and the arguments that would skip them."""
+    for task in queue.failing_tasks:
+        schedule = "" if task.schedule is None else f" of schedule {task.schedule}"
+        place = f"{queue.topic}[{task.partition}] offset {task.offset}{schedule}"
+        yield f"{place} has been failing for {format_rounded_duration(task.failing_s)}: {task.error}"
+        if task.skip_argument is not None:
+            yield f"  if the task is bad, pass {task.skip_argument} to make it a dead letter"
 
 
 def _print_queue(queue: QueueDescription) -> None:
@@ -130,6 +140,8 @@ def _print_queue(queue: QueueDescription) -> None:
         facts.append("no workers")
     name = f"queue [bold]{escape(queue.topic)}[/bold] of group {escape(queue.group)}"
     out.print(f"{name}: {', '.join(facts)}")
+    for line in _failing_task_lines(queue):
+        out.print(visible(line), markup=False)
     out.print()
 
     if queue.settings is not None:

@@ -103,6 +103,7 @@ async def queue(request: web.Request) -> web.Response:
             "settings": described.settings,
             "dead_letter_topic": custom if custom in sample.topics else None,
             "workers": workers,
+            "failing_tasks": described.failing_tasks,
             "partitions": partitions,
         }
     )

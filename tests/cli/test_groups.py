@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from kafka import KafkaConsumer
+from msgspec.structs import replace
 from waiting import until
 
 from raftlog import Log, regroup
@@ -154,6 +155,7 @@ def test_names_and_metadata_are_printed_as_they_are(run: Run, cluster: LocalClus
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, monkeypatch, order):
     activity = WorkerReport("waiting", 150, "texts[0] offset 2", "OSError: [bold]down[/x]\x1b[2J\nforged", 30)
+    activity = replace(activity, skip_argument="dead_letter_on=[red]OSError")
     monkeypatch.setattr(ProcessLoop, "activity", lambda _: activity)
     name = f"texts-{order}"
     ok(run("topics", "create", name))
@@ -170,6 +172,8 @@ def test_describe_shows_a_processor_and_keeps_its_error_as_text(run, cluster, mo
         processing.stop()
     assert "processor: waiting out failures for 2." in text
     assert "ago: OSError: [bold]down[/x]\\u001b[2J\\u000aforged\n" in text
+    assert "at texts[0] offset 2\n" in text
+    assert "if the record is bad, pass dead_letter_on=[red]OSError to make it a dead letter\n" in text
     assert f"dead letters: 1 in {name}.dead, see `raftlog dead-letters list {name}" in text
     assert "processor: stopped" in ok(run("groups", "describe", name))
     assert ok(run("health", "--ready")) == "ready\n"

@@ -8,6 +8,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from waiting import PATIENCE_S, until
 
 from raftlog import Log
 from raftlog.client.admin import health
@@ -122,3 +123,18 @@ def test_health_reports_queues_without_workers(cluster: LocalCluster) -> None:
     assert judged(idle_s=599.0) == judged(waiting=0) == judged(workers={"w": 1}) == []
     assert judged(topic="videos.dead", group="videos.revive") == []
     assert "gaps" in judged(is_full=True)[0]
+
+
+def test_describe_names_a_failing_task_and_keeps_its_error_as_text(run: Run, cluster: LocalCluster) -> None:
+    ok(run("topics", "create", "failing", "--partitions", "1"))
+    with Log(cluster.bootstrap) as log, log.queue("failing", retry_delay=3600) as queue:
+        queue.put(b"bad")
+        (task,) = queue.take(timeout=PATIENCE_S)
+        with task:
+            raise ValueError("[bold]no[/x]\x1b[2J")
+        until("the leader has the failure", lambda: log.describe_queue("failing").failing_tasks)
+    text = ok(run("queues", "describe", "failing"))
+    assert "failing[0] offset 0 has been failing for " in text
+    assert ": ValueError: [bold]no[/x]\\u001b[2J\n" in text
+    assert "if the task is bad, pass dead_letter_on=ValueError to make it a dead letter\n" in text
+    ok(run("topics", "delete", "failing", "--yes"))

@@ -26,7 +26,7 @@ def test_queue_page_shows_waiting_tasks_and_workers(cluster: LocalCluster, brows
         assert (row["topic"], row["group"], row["waiting"], row["workers"]) == ("videos", "workers", 2, 1)
         found = browser.get("queue?topic=videos&group=workers&sort=partition")
         assert [tasks for _, tasks in found["workers"]] == [1]
-        assert (found["settings"]["retries"], found["settings"]["order"]) == (3, "none")
+        assert (found["settings"]["retries"], found["settings"]["order"]) == (None, "none")
         assert sum(each["waiting"] for each in found["partitions"]["rows"]) == 2
     assert browser.ask("/api/queue?topic=videos&group=others")[0] == 404
     assert browser.ask("/api/queues?sort=colour")[0] == 400

@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")
 
-from waiting import until
+from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog.processing.workers.process_loop import ProcessLoop
@@ -19,9 +19,8 @@ ERROR = 'OSError: <img src=x onerror="document.title=1"><b>the model server is d
 @pytest.mark.slow
 @pytest.mark.parametrize("order", ["partition", "none"])
 def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch, order):
-    monkeypatch.setattr(
-        ProcessLoop, "activity", lambda _: WorkerReport("waiting", 150, "texts[0] offset 2", ERROR, 3)
-    )
+    activity = WorkerReport("waiting", 150, "texts[0] offset 2", ERROR, 3, skip_argument="dead_letter_on=<b>")
+    monkeypatch.setattr(ProcessLoop, "activity", lambda _: activity)
     with LocalCluster(brokers=1) as cluster:
         log = cluster.log
         log.create_topic("texts")
@@ -38,7 +37,8 @@ def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch,
             pages.wait_for("waiting", "main")
             pages.open(console, "/group?name=embed", "texts[0] offset 2")
             pages.wait_for(ERROR, "main")
-            pages.wait_for("has been waiting out failures", "#health")
+            pages.wait_for("dead_letter_on=<b>", "table[aria-label='Failing records']")
+            pages.wait_for("has been repeating the call", "#health")
             pages.wait_for("failures", "table[aria-label='Dead letters']")
             assert (
                 pages.driver.execute_script("return document.querySelector('body img[src=x], body b')")
@@ -48,6 +48,24 @@ def test_a_waiting_processor_with_its_error_and_dead_letters(pages, monkeypatch,
                 pages.open(console, "/dead-letters?topic=texts&group=embed", "invalid literal")
             pages.driver.get("about:blank")
         processing.stop()
+
+
+@pytest.mark.slow
+def test_a_queue_names_its_failing_task(pages):
+    with LocalCluster(brokers=1) as cluster:
+        log = cluster.log
+        log.create_topic("videos", partitions=1)
+        with log.queue("videos", retry_delay=3600) as queue:
+            queue.put(b"bad")
+            (task,) = queue.take(timeout=PATIENCE_S)
+            with task:
+                raise OSError(ERROR.removeprefix("OSError: "))
+        with raftlog.console(log) as console:
+            pages.open(console, "/queue?topic=videos&group=workers", "partition 0, offset 0")
+            for text in (ERROR, "dead_letter_on=OSError"):
+                pages.wait_for(text, "table[aria-label='Failing tasks']")
+            assert not pages.driver.find_elements("css selector", "body img[src=x], body b")
+            pages.driver.get("about:blank")
 
 
 @pytest.mark.slow

@@ -97,7 +97,21 @@ const processorSection = ({ state, error, error_age_s, workers }, isErrorCurrent
       h("code", {}, error),
     ),
     table({ columns: WORKERS, rows: workers, key: (worker) => worker.name, label: "Workers", empty: "No worker is running." }),
+    workers.some(isAtFailingRecord) && [
+      h("h2", {}, "Failing records"),
+      table({ columns: FAILING, rows: workers.filter(isAtFailingRecord), key: (worker) => worker.name, label: "Failing records" }),
+    ],
   );
+
+const isAtFailingRecord = (worker) => worker.state === "waiting" && worker.record !== null;
+
+/** The columns that show the error of a failing record or task, and the argument that would skip it. */
+export const FAILURE = [
+  { label: "Error", cell: (each) => h("code", {}, each.error) },
+  { label: "If it is bad, skip it with", cell: (each) => (each.skip_argument === null ? "–" : h("code", {}, each.skip_argument)) },
+];
+
+const FAILING = [{ label: "Record", cell: (worker) => worker.record }, ...FAILURE];
 
 const WORKERS = [
   { label: "Worker", cell: (worker) => h("code", { title: worker.name }, worker.name.slice(-8)) },

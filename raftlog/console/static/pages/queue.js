@@ -3,9 +3,9 @@
 import { chart } from "../chart.js";
 import { link, tabs } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, count, rate } from "../format.js";
+import { amount, count, duration, rate } from "../format.js";
 import { List, table } from "../table.js";
-import { fact } from "./group.js";
+import { fact, FAILURE } from "./group.js";
 import { age, dead, queueLink, workers } from "./queues.js";
 
 export function open(view) {
@@ -26,6 +26,9 @@ export function open(view) {
         fact(age(seen.oldest_s), "age of the oldest task"),
         fact(workers(seen), seen.workers === 1 ? "worker" : "workers"),
       ),
+      queue.failing_tasks.length > 0 && h("section", {}, h("h2", {}, "Failing tasks"), table({
+        columns: FAILING, rows: queue.failing_tasks, key: (each) => `${each.partition} ${each.offset}`, label: "Failing tasks",
+      })),
       h("section", { class: "card" }, h("h2", {}, "Unfinished tasks over the last hour"), chart({
         lines: [{ label: "tasks", points: seen.history }], format: rate, label: "Tasks", span: 3600,
       })),
@@ -59,6 +62,12 @@ export function queueHead(queue, here, numbers = {}) {
     tabs("Queue sections", [tab("Summary", "/queue"), tab("Tasks", "/tasks", tasks), tab("Dead letters", "/dead-letters", letters, letters > 0)]),
   ];
 }
+
+const FAILING = [
+  { label: "Task", cell: (task) => `partition ${task.partition}, offset ${task.offset}${task.schedule === null ? "" : `, of schedule ${task.schedule}`}` },
+  { label: "Failing for", right: true, cell: (task) => duration(task.failing_s) },
+  ...FAILURE,
+];
 
 const WORKERS = [
   { label: "Process", cell: ([name]) => h("code", {}, name) },
