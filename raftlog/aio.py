@@ -70,6 +70,7 @@ from raftlog.processing.planning.arguments import warn_if_actor_options
 from raftlog.processing.planning.stages import PlannedStage, plan_stages, with_batch_format
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state_lookup import AioStateTable, StateFormat
+from raftlog.processing.stateful_stage.topic import stored_watermarks
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.processing.workers.pipeline_handles import AioPipelineProcessing
 from raftlog.processing.workers.registry import register_processor
@@ -438,7 +439,8 @@ class Log(
         self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Retry dead letters. See :meth:`raftlog.Log.retry_dead_letters`."""
-        return await DeadLetterAdmin(self._cluster, topic, source, group).finish(letters, retry=True)
+        admin = DeadLetterAdmin(self._cluster, topic, source, group, stored_watermarks)
+        return await admin.finish(letters, retry=True)
 
     async def remove_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None

@@ -6,8 +6,10 @@ topic, and they choose a group only if that group has a position in the source, 
 
 from __future__ import annotations
 
+import re
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
@@ -15,6 +17,7 @@ from raftlog.client.admin.queues import WORKERS
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.dead_letters import (
+    JOIN_TIME_HEADER,
     PROCESSOR_HEADER,
     added_headers,
     dead_letter_headers,
@@ -29,6 +32,9 @@ from raftlog.queues.retry_scope import RetryScope
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.pipeline_layout import PipelineLayout, pipeline_of, pipeline_of_stage
 from raftlog.record.types import Headers, Record
+
+ReadWatermarks: TypeAlias = Callable[[ClusterClient, str], Awaitable[dict[int, int]]]
+"""Returns the stored watermarks of a group, by partition. The format of state belongs to a higher layer."""
 
 _ADVICE_FOR_TIMERS: Final = {
     "function": "The key has kept its state, so this dead letter is not the only copy: fix on_timer, and "
@@ -67,7 +73,9 @@ _ONLY_OFFSETS: Final = _Positions(has_offsets=True, has_queue=False)
 class DeadLetterRoutes:
     """Routes the dead letters of one source topic. It caches what it looks up, so it serves one call only."""
 
-    def __init__(self, cluster: ClusterClient, topic: str) -> None:
+    def __init__(self, cluster: ClusterClient, topic: str, read_watermarks: ReadWatermarks | None) -> None:
+        self._read_watermarks = read_watermarks
+        self._watermarks: dict[str, dict[int, int]] = {}
         self._cluster = cluster
         self._topic = topic
         self._positions: dict[tuple[str, str], _Positions | PermissionDenied] = {}
@@ -134,8 +142,31 @@ class DeadLetterRoutes:
         if not is_of_processor:
             return None
 
+        await self._check_may_be_joined(letter, group, original.partition)
         await self._prepare_retry_partition(group, positions, original.partition)
         return group
+
+    async def _check_may_be_joined(self, letter: Record, group: str, partition: int) -> None:
+        """Raise UnknownTask if this is a join's record, and its retry would only be set aside as late."""
+        at = dict(added_headers(letter)).get(JOIN_TIME_HEADER) or b""
+        if self._read_watermarks is None or not re.fullmatch(rb"[0-9]{1,19}", at):
+            return
+        if group not in self._watermarks:
+            try:
+                self._watermarks[group] = await self._read_watermarks(self._cluster, group)
+            except PermissionDenied as error:
+                raise UnknownTask(
+                    f"cannot check whether the join of group {group!r} still accepts the record: "
+                    + error.message
+                ) from error
+
+        if int(at) < self._watermarks[group].get(partition, 0):
+            raise UnknownTask(
+                f"cannot retry the record, because the watermark of group {group!r} has passed its time, and "
+                "the join has freed the records that it could match. The dead letter is kept. To join the "
+                "record, stop the group, and run `raftlog groups rewind` with --to-point or --to earliest, "
+                "which also repeats the later results"
+            )
 
     def _check_may_lack_position(self, letter: Record, group: str, *, is_of_processor: bool) -> None:
         """Raise UnknownTask unless the dead letter may be retried although its group has no position."""

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from raftlog import Log
+from raftlog import EventTime, Log, joins
 from tests.cli.cli_kit import ok
 
 
@@ -38,3 +38,28 @@ def test_binary_dead_letters_are_listed_shown_retried_and_removed(run, cluster):
     assert letters("remove", "--all", input="n\n").exit_code == 1
     assert [each["id"] for each in json.loads(ok(letters("list", "--json")))] == ["0:2"]
     assert letters("show", "0:0").exit_code == 1
+
+
+@pytest.mark.slow
+def test_a_join_that_cannot_take_its_record_says_why_and_a_rewind_joins_it(run, cluster) -> None:
+    def process(combine) -> None:
+        join = joins.interval(combine, before="1s", after="1s")
+        settings = {"event_time": EventTime(0), "dead_letter_on": ZeroDivisionError, "until": "drain"}
+        log.process(["bids", "asks"], "deals", "dealer", join, **settings).wait()
+
+    log = cluster.log
+    with log.producer() as producer:
+        for topic, at in (("deals", None), ("asks", 1000), ("bids", 1500)):
+            log.create_topic(topic, partitions=1)
+            if at is not None:
+                producer.send(topic, topic.encode(), b"k", timestamp_ms=at)
+    process(lambda bid, ask: 1 // 0)
+
+    rejected = run("dead-letters", "retry", "bids", "--all")
+    assert rejected.exit_code == 1
+    assert "the watermark of group 'dealer' has passed its time" in " ".join(rejected.output.split())
+    assert [letter.value for letter in log.dead_letters("bids")] == [b"bids"]
+
+    ok(run("groups", "rewind", "dealer", "--to", "earliest", "--yes"))
+    process(lambda bid, ask: b"deal")
+    assert ok(run("consume", "deals", "--from", "earliest", "--until", "end")) == "deal\n"

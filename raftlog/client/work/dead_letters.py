@@ -45,6 +45,10 @@ TIMER_HEADER: Final = "dead.timer"
 """A header of the dead letter that is written when a timer fails. Its value says what set the timer:
 "function", "window" or "join".
 """
+JOIN_TIME_HEADER: Final = "dead.join_time"
+"""A header of the dead letter of a join's record, with its event time in milliseconds. The record cannot be
+joined once the watermark has passed that time.
+"""
 _FIRST_ADDED_HEADER: Final = "dead.topic"
 _LEFT_OUT: Final = "dead.left_out"
 _AUTO_REPLICAS: Final = 3

@@ -156,6 +156,8 @@ class Operator(ABC):
     """How much older than the watermark, or than its timer, an output may be. The forwarded watermark is held
     back by this much, so that the output is not late in the next stage.
     """
+    is_join = False
+    """Whether the operator joins two topics."""
     advances_first = False
     """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
     timers_have_outputs = True

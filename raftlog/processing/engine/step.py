@@ -20,7 +20,7 @@ from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
 
-from raftlog.client.work.dead_letters import TIMER_HEADER
+from raftlog.client.work.dead_letters import JOIN_TIME_HEADER, TIMER_HEADER
 from raftlog.client.work.runner import Convert, Raised, unconverted
 from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord
@@ -450,10 +450,18 @@ class Step:
             self._cache.hold(part.store, key, at)
         self._call(part, item, at)
 
-        if at < part.watermark and not item.is_dead:
+        if item.is_dead:
+            self._add_join_time(part, source, item, at)
+        elif at < part.watermark:
             self._note_behind_watermark(part, source, item, at)
         part.note_time(source, at, is_far_ahead)
         return True
+
+    def _add_join_time(self, part: PartitionState, source: Input, item: Item[Record], at: int) -> None:
+        """Note in a join's dead letter until when it can be retried. A table accepts late rows too."""
+        if self._operator.is_join and source is not part.table:
+            header = JOIN_TIME_HEADER, b"%d" % at
+            item.outputs = [replace(letter, headers=(*letter.headers, header)) for letter in item.outputs]
 
     def _note_behind_watermark(
         self, part: PartitionState, source: Input, item: Item[Record], at: int

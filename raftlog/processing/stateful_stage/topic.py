@@ -697,6 +697,12 @@ async def stored_progress(cluster: ClusterClient, group: str) -> list[Progress]:
     return list((await progress_by_partition(cluster, group)).values())
 
 
+async def stored_watermarks(cluster: ClusterClient, group: str) -> dict[int, int]:
+    """Return the watermark that each partition of a group's state has committed."""
+    progress = await progress_by_partition(cluster, group)
+    return {index: stored.watermark for index, stored in progress.items()}
+
+
 async def stored_partitioner(cluster: ClusterClient, group: str) -> str | None:
     """Return the partitioner that a group's state names, without waiting for open transactions."""
     name = state_topic_of(group)
