@@ -62,4 +62,4 @@ def test_a_join_that_cannot_take_its_record_says_why_and_a_rewind_joins_it(run, 
 
     ok(run("groups", "rewind", "dealer", "--to", "earliest", "--yes"))
     process(lambda bid, ask: b"deal")
-    assert ok(run("consume", "deals", "--from", "earliest", "--until", "end")) == "deal\n"
+    assert ok(run("consume", "deals")) == "deal\n"

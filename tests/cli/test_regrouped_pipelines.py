@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import raftlog
-from raftlog.errors import ConfigError, PermissionDenied, ProcessingFailed, StateMismatch
+from raftlog.errors import ConfigError, InvalidRecord, PermissionDenied, ProcessingFailed, StateMismatch
 from raftlog.net.rpc import NO_POINT
 from raftlog.restoring.empty_rewind import EmptyRewind
 from raftlog.testing import LocalCluster
@@ -39,8 +39,8 @@ def send(log: raftlog.Log, topic: str, key: bytes, value: bytes, at: int) -> Non
         producer.send(topic, value, key=key, timestamp_ms=at)
 
 
-def drain(log: raftlog.Log, source: Any, function: Any) -> None:
-    log.process(source, "out", "g", function, until="drain", event_time=TIME).wait(600)
+def drain(log: raftlog.Log, source: Any, function: Any, **settings: Any) -> None:
+    log.process(source, "out", "g", function, until="drain", event_time=TIME, **settings).wait(600)
 
 
 def rewind(log: raftlog.Log, to: Any, group: str = "g") -> None:
@@ -151,7 +151,7 @@ def test_regroup_needs_no_permissions_beyond_those_of_its_group() -> None:
             raftlog.connect(servers=cluster.servers, user="shop", password=PASSWORD) as log,
             raftlog.connect(servers=cluster.servers, user="other", password=PASSWORD) as other,
         ):
-            drain(log, BY_ITEM, COUNT)
+            drain(log, BY_ITEM, COUNT, dead_letter_on=InvalidRecord)
             assert "g.sales.regrouped" not in log.topics()
             assert (other.topics(), other.groups()) == (["out", "sales"], [])
             with pytest.raises(PermissionDenied, match="READ on group 'g'"):

@@ -5,7 +5,9 @@ import itertools
 
 import pytest
 
+from raftlog.client.work import gate
 from raftlog.deployment import declaration
+from raftlog.errors import WorkerDied
 from simulator.environment.loop import current_node
 from tests.deployment.program_kit import broken, copy, pipeline, stage
 
@@ -187,6 +189,31 @@ def test_a_program_that_is_killed_at_work_restarts_within_a_minute(deployments):
     deployments.ray.kill_programs()
     deployments.until(lambda: deployments.declaration().restarts == 9)
     assert deployments.declaration().runs[0].backoff_s == 60
+
+
+@slow
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_argument_that_skips_a_killing_record_can_be_deployed(site, kind, monkeypatch):
+    monkeypatch.setattr(gate, "is_deployed", lambda: True)
+    killers = []
+
+    async def kills(record):
+        if record.value == b"bad":
+            killers.append(current_node.get().name)
+            await asyncio.Event().wait()
+
+    def run_and_kill():
+        while killers:
+            site.kit.ray.jobs[killers.pop()].end("failed", "the program was killed by signal 11")
+
+    assert site.deploy(worker(kind, kills))[0] == 0
+    write(site, b"bad")
+    site.kit.until(lambda: run_and_kill() or site.kit.declaration().restarts == 6)
+    ticket = site.begin(worker(kind, kills, dead_letter_on=WorkerDied))
+    site.kit.until(lambda: run_and_kill() or site.kit.declaration().rollout is None)
+    version = site.kit.outcome(ticket.version)
+    assert (version.outcome, version.error) == ("succeeded", None)
+    site.kit.until(lambda: site.loop.run_for(5) or site.read("in.dead") == [b"bad"], 120)
 
 
 def test_a_deploy_that_an_earlier_release_has_stored_still_loads():

@@ -128,7 +128,28 @@ def relative_table():
         raftlog.write_parquet(batch, lake, commit=(f"{name}-sink", raftlog.offsets_of(batch)))
 
 
+def picky(record):
+    if record.value == b"bad":
+        raise KeyError("price")
+    return record.value
+
+
+def sticky(start):
+    """Run a worker whose first process stays broken once the test has asked for that."""
+    is_broken = is_first("run")
+
+    def function(_):
+        if is_broken and Path(folder, f"{name}-armed").exists():
+            raise RuntimeError("CUDA error: device-side assert triggered")
+
+    start(function)
+
+
 PROGRAMS = {
+    "picky-pool": lambda: stage("first", picky, workers=1).wait(),
+    "skipping-pool": lambda: stage("first", picky, workers=1, dead_letter_on=KeyError).wait(),
+    "sticky-processor": lambda: sticky(lambda function: stage("first", function).wait()),
+    "sticky-queue": lambda: sticky(log.queue(name).work),
     "good": two_stages,
     "second-stage": lambda: two_stages(lambda _: 1 / 0),
     "hang": lambda: stage("first", lambda _: threading.Event().wait()).wait(),

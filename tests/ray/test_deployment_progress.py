@@ -143,6 +143,36 @@ def test_good_versions_succeed(tmp_path):
         side_by_side(run, ["idle", "slow-batches", "slow-loops", "long-task", *own_loops])
 
 
+def test_a_pool_accepts_the_argument_that_skips_its_record_and_broken_programs_heal(tmp_path):
+    def skip(name):
+        assert site.deploy(name, "picky-pool", is_busy=False) == "succeeded"
+        with site.log.producer() as producer:
+            producer.send_batch(name, [b"bad"] * 15)
+        until("the pool is stalled", lambda: site.status(name).state == "stalled", every_s=2)
+        assert site.status(name).detail == (
+            "group pool-first is waiting at pool[0] offset 0: KeyError: 'price'; "
+            "if the record is bad, deploy with dead_letter_on=KeyError"
+        )
+        command = ["python", "main.py", "skipping-pool", name, str(tmp_path)]
+        raftlog.deploy(name, command, working_dir=tmp_path / "code")
+        assert len(site.log.dead_letters(name)) == 15
+
+    def heal(name):
+        def has_healed():
+            status = site.status(name)
+            return len(status.jobs) == 2 and status.state == "running" and status.loops[0].succeeded
+
+        assert site.deploy(name) == "succeeded"
+        site.arm(name)
+        until(f"{name} has a new process", lambda: len(site.status(name).jobs) == 2, every_s=2)
+        until(f"{name} works again", has_healed, every_s=2)
+        assert (site.status(name).restarts, site.status(name).last_failure) == (0, None)
+
+    cases = {"pool": skip, "sticky-processor": heal, "sticky-queue": heal}
+    with running_site(tmp_path) as site:
+        side_by_side(lambda name: cases[name](name), cases)
+
+
 def test_dying_hanging_and_leaking_programs_and_temporary_tables_are_noticed(tmp_path):
     restarted = {
         "dead-thread": "ZeroDivisionError",

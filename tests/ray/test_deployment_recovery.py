@@ -385,7 +385,7 @@ def test_the_old_version_returns_after_a_broken_one_and_after_a_rejected_shutdow
     outage = site.folder / "outage"
     assert deploy_stamp(site, 1, f"assert not os.path.exists({str(outage)!r}), 'it is down'").returncode == 0
     outage.touch()
-    site.until_all("waiting")
+    site.until_all("stalled")
     status = site.statuses()["stamp"]
     assert "it is down" in status["detail"]
     assert status["lag"] > 0

@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from raftlog.client.work import gate
 from raftlog.client.work.failure_streak import EXHAUSTED_FAILURES_MAX
 from raftlog.client.work.work import Work
 from raftlog.config import ProcessConfig
@@ -132,7 +133,8 @@ def _finds_crashes(fn: object, config: ProcessConfig, *, has_actors: bool) -> bo
     if config.semantics == "at-most-once":  # No record is tried after a crash.
         return False
     is_asked_for = config.failures_max is not None or issubclass(WorkerDied, config.dead_letter_on)
-    return has_actors or is_asked_for or _has_costly_calls(fn, config)
+    is_restarted = has_actors or gate.is_deployed()
+    return is_restarted or is_asked_for or _has_costly_calls(fn, config)
 
 
 def _config_for(fn: object, given: Mapping[str, Any]) -> ProcessConfig:

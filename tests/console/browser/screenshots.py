@@ -254,7 +254,9 @@ def chain(log: Log, kafka: LocalCluster) -> Iterator[None]:
     join = raftlog.joins.interval(lambda score, _: score.value, before="5m", after="5m")
     with ExitStack() as stack:
         stack.enter_context(log.mirror("orders", {"bootstrap.servers": kafka.kafka_servers}))
-        stack.enter_context(log.process("orders", "scores", "score", FraudModel, batch_size=32))
+        stack.enter_context(
+            log.process("orders", "scores", "score", FraudModel, batch_size=32, dead_letter_on=ValueError)
+        )
         time_rule = raftlog.EventTime(lateness="1m")
         stack.enter_context(
             log.process(["scores", "payments"], "decisions", "decide", join, event_time=time_rule)

@@ -127,7 +127,8 @@ def test_a_failing_stage_has_its_traceback_and_its_dead_letters(pages):
         log.create_topic("orders")
         with log.producer() as producer:
             producer.send_batch("orders", [b"1", b"bad", b"3"])
-        log.process(raftlog.regroup("orders", classify), None, "own", lambda _: None, until="end").wait()
+        source = raftlog.regroup("orders", classify)
+        log.process(source, None, "own", lambda _: None, until="end", dead_letter_on=ValueError).wait()
         pages.open(console, "/group?name=own", "ValueError: <b>no items</b>")
         assert pages.find(".canvas > div", "1 dead letter").text.startswith("classify")
         pages.find(".traceback summary").click()
