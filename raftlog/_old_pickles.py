@@ -28,6 +28,8 @@ MOVED: Final = {
 }
 """Maps each module that an old pickle may name to the module that has its classes now."""
 _REMOVED_PACKAGES: Final = ("raftlog.client.processing", "raftlog.client.queue", "raftlog.client.sync")
+_REMOVED_FIELDS: Final = ("has_tried_all",)
+"""The fields that old pickles of descriptions hold, and that have no meaning any longer."""
 
 
 class LoadsOldPickles:
@@ -47,7 +49,9 @@ class LoadsOldPickles:
 
         import msgspec
 
-        fields = {name: pickle.loads(data) for name, data in pickled_fields.items()}
+        fields = {
+            name: pickle.loads(data) for name, data in pickled_fields.items() if name not in _REMOVED_FIELDS
+        }
         return msgspec.structs.replace(struct, **fields)
 
 

@@ -203,11 +203,11 @@ class Calls:
         policy = self.policy
         if self.healer.is_replacing:
             return False
-        if not policy.is_broken and policy.overdue is None:
+        if (not policy.is_broken and policy.overdue is None) or self.is_winding_down:
             return True
         if self.running:
             return self.running.oldest_stuck_call is not None  # A call that hangs must not stop all others.
-        if policy.overdue is None and not self.is_winding_down:
+        if policy.overdue is None:
             self.healer.replace()
         return False
 
