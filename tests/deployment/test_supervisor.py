@@ -235,7 +235,7 @@ def test_deployments_of_another_cluster_are_held(running):
     assert running.deploy("works").outcome == "stored"
     running.loop.run_for(10)
     assert running.ray.jobs == {}
-    assert problems(running) == ["2 deployments are held, because the cluster was restored"]
+    assert problems(running) == ["2 deployments are held, because the cluster was restored or upgraded"]
     assert running.call("resume_held") == ["app", "other"]
     running.until(lambda: running.ray.working() == [2], 10)
     assert running.status("other").state == "paused"
