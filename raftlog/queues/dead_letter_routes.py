@@ -32,6 +32,7 @@ from raftlog.queues.retry_scope import RetryScope
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.pipeline_layout import PipelineLayout, pipeline_of, pipeline_of_stage
 from raftlog.record.types import Headers, Record
+from raftlog.util.commands import shell_command
 
 ReadWatermarks: TypeAlias = Callable[[ClusterClient, str], Awaitable[dict[int, int]]]
 """Returns the stored watermarks of a group, by partition. The format of state belongs to a higher layer."""
@@ -161,11 +162,15 @@ class DeadLetterRoutes:
                 ) from error
 
         if int(at) < self._watermarks[group].get(partition, 0):
+            pipeline = pipeline_of_stage(group) or group
+            rewind = shell_command(
+                "raftlog groups rewind", pipeline, to="earliest", cluster=self._cluster.bootstrap.name
+            )
             raise UnknownTask(
                 f"cannot retry the record, because the watermark of group {group!r} has passed its time, and "
                 "the join has freed the records that it could match. The dead letter is kept. To join the "
-                "record, stop the group, and run `raftlog groups rewind` with --to-point or --to earliest, "
-                "which also repeats the later results"
+                f"record, stop the group and run {rewind}, or rewind it to a restore point with --to-point. "
+                "A rewind also repeats the other results"
             )
 
     def _check_may_lack_position(self, letter: Record, group: str, *, is_of_processor: bool) -> None:
