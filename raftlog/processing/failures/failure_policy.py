@@ -143,7 +143,9 @@ class FailurePolicy:
             if len(self._calls) >= _REMEMBERED_CALLS_MAX:
                 del self._calls[next(iter(self._calls))]
             attempts = self._inherited_attempts.pop(identity, 0)
-            call = self._calls[identity] = FailingCall(item.record, now, attempts)
+            # A call that has failed in a replaced worker has been failing for as long as that worker's calls.
+            since = (self.streak.began_at or now) if attempts else now
+            call = self._calls[identity] = FailingCall(item.record, since, attempts)
 
         call.attempts = max(call.attempts, item.attempts)
         if is_attempt(error):
@@ -240,9 +242,8 @@ class FailurePolicy:
 
     def history(self, now: float) -> FailureHistory:
         """Return what a replacement in another process passes to :meth:`resume`."""
-        attempts = self._inherited_attempts
-        if self.rule.retries is not None or self.is_ordered:
-            attempts = attempts | {identity: call.attempts for identity, call in self._calls.items()}
+        own = {identity: call.attempts for identity, call in self._calls.items()}
+        attempts = self._inherited_attempts | own
         return FailureHistory(self.streak.history(now), tuple(attempts.items())[-_REMEMBERED_CALLS_MAX:])
 
     def resume(self, history: FailureHistory, now: float) -> None:
