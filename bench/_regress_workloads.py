@@ -276,7 +276,7 @@ def process_threads(run: Run) -> None:
 def process_bad_records(run: Run) -> None:
     """Copy records, of which one in a hundred becomes a dead letter."""
     logging.getLogger("raftlog.client").setLevel(logging.ERROR)
-    _process(run, 1_000, lambda record: record.value if record.offset % 100 != 50 else 1 // 0)
+    _process(run, 1_000, lambda record: record.value if record.offset % 100 != 50 else 1 // 0, retries=0)
 
 
 def process_state(run: Run) -> None:

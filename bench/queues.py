@@ -68,7 +68,7 @@ SINGLE_PUTS_PER_WAIT: Final = 5
 DELAYED: Final = 10_000
 FINISHED: Final = 1_000_000
 KILLS: Final = 3
-"""As many as a task has retries."""
+"""Each killed worker has a task of its own, because a task that loses a second worker is delayed."""
 LONG: Final = b"long"
 """A task whose worker is killed."""
 
@@ -433,12 +433,13 @@ def measure(running: AbstractContextManager[Queue], tasks: int, workers: int, wa
 
 
 def hang(log: Log, path: Path) -> None:
-    """A worker that is killed: it notes its process and when it has begun, and does not end."""
+    """Note this process and the time at which each task begins. On a first delivery, wait to be killed."""
     for each in log.queue(QUEUE):
         with each:
             with path.open("a") as file:
                 file.write(f"{os.getpid()} {time.monotonic()}\n")
-            time.sleep(WAIT_S)
+            if len(path.read_text().splitlines()) % 2:
+                time.sleep(WAIT_S)
 
 
 def time_kills(log: Log, path: Path) -> list[float]:
@@ -454,14 +455,15 @@ def time_kills(log: Log, path: Path) -> list[float]:
     try:
         with log.queue(QUEUE) as queue:
             wait_until(lambda: len(log.describe_queue(QUEUE).workers) == len(running), "they wait", WAIT_S)
-            queue.put(LONG)
-            for number in range(1, KILLS + 1):
+            for number in range(1, 2 * KILLS, 2):
+                task_id = queue.put(LONG)
                 wait_until(lambda wanted=number: len(noted()) == wanted, "it has begun", WAIT_S, 0.001)
                 killed = time.monotonic()
                 os.kill(int(noted()[-1][0]), signal.SIGKILL)
                 wait_until(lambda wanted=number: len(noted()) > wanted, "another has begun", WAIT_S, 0.001)
                 took.append(float(noted()[-1][1]) - killed)
                 _shown({"after_kill_s": took[-1]})
+                queue.result(task_id, WAIT_S)
     finally:
         for each in running:
             ray.cancel(each, force=True)

@@ -15,7 +15,7 @@ with log.producer() as producer:
     producer.send_batch("celsius", ["0", "warm", "100"])
 
 # Add workers=3 to run in Ray actors, and leave out until= to keep running.
-log.process("celsius", "fahrenheit", group="convert", fn=to_fahrenheit, until="end").wait()
+log.process("celsius", "fahrenheit", "convert", to_fahrenheit, dead_letter_on=ValueError, until="end").wait()
 
 for topic in ("fahrenheit", "celsius.dead"):
     with log.consumer(topic) as consumer:

@@ -54,6 +54,8 @@ _CHANGED_SETTINGS: Final[tuple[dict[str, Any], ...]] = (
     {"order": "priority"},
 )
 """Each new worker draws one of these, if the settings change during the run."""
+_CLEARED_SETTINGS: Final[dict[str, Any]] = dict.fromkeys(("time_limit", "rate_limit", "key_rate_limit"))
+"""The settings that such a worker clears, because the queue would keep those of an earlier worker."""
 _CUSTOM_IDS: Final = 6
 _LONG_DELAY_S: Final = 3_600
 SLEEPER_S: Final = 45.0
@@ -481,11 +483,13 @@ class QueueClients:
         turns: Any = {"order": "key" if self._profile.is_ordered else "none", **self._profile.turns}
         settings = {"retries": _RETRIES, "retry_delay": 0.2, **turns}
         if is_worker and self._profile.changes_settings:
-            settings |= self._random.choice(_CHANGED_SETTINGS)
+            settings = _CLEARED_SETTINGS | settings | self._random.choice(_CHANGED_SETTINGS)
             # Do not let the new settings turn off key order, because the whole run checks it.
             if self._profile.is_ordered:
                 settings["order"] = "key"
             self.counts["workers with changed settings"] += 1
+        elif self._profile.changes_settings and not self._profile.is_ordered:
+            del settings["order"]  # A putter's order must not contradict the one that a worker has stored.
         return log.queue(TOPIC, group=GROUP, **settings)
 
     async def _work_as_second_group(self, node: str) -> None:

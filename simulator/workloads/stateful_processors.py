@@ -234,8 +234,8 @@ class StatefulProcessors(Processors):
             try:
                 await processing.wait()
             except RaftlogError as error:
-                # A drain that starts during the service's outage takes its function for broken, and stops.
-                began_in_outage = self.profile.trouble is not None and "succeeded for none" in str(error)
+                # A drain that starts during the service's outage has had no success, so it soon gives up.
+                began_in_outage = self.profile.trouble is not None and "all calls have failed" in str(error)
                 if not (error.retriable or error.fatal or began_in_outage):
                     raise
                 self.counts[type(error).__name__] += 1

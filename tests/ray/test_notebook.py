@@ -109,12 +109,12 @@ def test_each_record_has_one_result_from_the_code_that_was_current(
     notebook.manager.interrupt_kernel()
     assert notebook.finish()[0] == "KeyboardInterrupt"
 
-    # Make a typo. Each of two workers has too few records to conclude alone that the code is broken.
+    # Make a typo.
     send("second", count=8)
     notebook.begin(cell("second", attribute="valeu", until="end"))
     error, shown = notebook.finish()
     assert "ProcessingFailed" in str(error), shown
-    assert "succeeded for none" in shown
+    assert "all calls have failed" in shown
     assert "valeu" in shown
     assert f"{source}.dead" not in log.topics()
 
@@ -136,9 +136,7 @@ def test_each_record_has_one_result_from_the_code_that_was_current(
     check()
 
 
-def test_a_worker_with_only_bad_records_does_not_stop_a_pool_whose_function_works(
-    log: raftlog.Log, notebook: Notebook
-) -> None:
+def test_a_pool_reports_its_dead_letters_once(log: raftlog.Log, notebook: Notebook) -> None:
     log.create_topic("mixed", partitions=2)
     with log.producer() as producer:
         for _ in range(7):
@@ -146,7 +144,7 @@ def test_a_worker_with_only_bad_records_does_not_stop_a_pool_whose_function_work
         producer.send("mixed", b"1", partition=1)
     shown = notebook.run(
         "def parse(record): int(record.value)\n"
-        "log.process('mixed', None, 'parse', parse, workers=2, until='end').wait()"
+        "log.process('mixed', None, 'parse', parse, workers=2, until='end', dead_letter_on=ValueError).wait()"
     )
     assert shown.count("this run has written 7 dead letters") == 1, shown
 

@@ -106,7 +106,7 @@ def test_every_good_record_has_one_result(log, cluster_name):
             return sorted((each.key, each.value) for each in consumer.records(until="end"))
 
     try:
-        settings = {"workers": 2, "threads": 8, "time_limit": "15s"}
+        settings = {"workers": 2, "threads": 8, "time_limit": "15s", "dead_letter_on": ValueError}
         with log.producer() as producer, log.process("texts", "vectors", "embed", model, **settings) as work:
             until("the workers run", lambda: work.stats.workers == 2)
             feed(3)

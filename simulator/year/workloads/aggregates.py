@@ -11,6 +11,7 @@ from typing import Any, Final
 import raftlog
 from raftlog import agg, aio
 from raftlog.client.admin.health import Problem
+from raftlog.errors import InvalidRecord
 from simulator.year.dead_letters import remove_dead_letters
 from simulator.year.site import HOUR_MS, OUTPUTS, RETENTION
 from simulator.year.workloads.workload import CONSUMER, Workload
@@ -52,7 +53,15 @@ class Aggregates(Workload):
         time = raftlog.EventTime("1h", "at", idle="1s")
         named = _AGGREGATES | {"changing": _CHANGING[self._version % 2]}
         window = raftlog.windows.hopping("2h", "1h", named, key=lambda *_: _REVENUE.encode())
-        return log.process(_TOPIC, OUTPUTS, _REVENUE, window, event_time=time, consumer=CONSUMER)
+        return log.process(
+            _TOPIC,
+            OUTPUTS,
+            _REVENUE,
+            window,
+            event_time=time,
+            consumer=CONSUMER,
+            dead_letter_on=InvalidRecord,
+        )
 
     async def _change_aggregates(self) -> None:
         """Replace the version between two orders. The pauses let each version process some of them."""

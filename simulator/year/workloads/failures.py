@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
-from typing import Final
+from typing import Any, Final
 
 from raftlog import Output
 from raftlog.client.admin.health import Problem
 from raftlog.config import DAY_MS
+from raftlog.errors import InvalidRecord
 from raftlog.record.types import Record
 from raftlog.stateful import KeyState, State
 from simulator.year.dead_letters import remove_dead_letters
@@ -42,11 +43,12 @@ class Failures(Workload):
         self.site.create_topic(f"{_TOPIC}.dead", retention_ms=RETENTION)
         self._is_down = False
         self._bad: list[bytes] = []
+        parsing: dict[str, Any] = {"value_deserializer": json.loads, "dead_letter_on": InvalidRecord}
         self._enriched = self.add_outputs(_ENRICHED, _ENRICHED, _SERVICE)
-        self.add_processor(_ENRICHED, _TOPIC, self._enrich, value_deserializer=json.loads)
+        self.add_processor(_ENRICHED, _TOPIC, self._enrich, **parsing)
         self._followed_up = self.add_outputs(_FOLLOWED_UP, _FOLLOWED_UP, _SERVICE)
         state = State(self._follow_up)
-        self.add_processor(_FOLLOWED_UP, _TOPIC, self._remember, state=state, value_deserializer=json.loads)
+        self.add_processor(_FOLLOWED_UP, _TOPIC, self._remember, state=state, **parsing)
 
     def _call_service(self, name: str, value: bytes) -> Output:
         if self._is_down:

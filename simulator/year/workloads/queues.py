@@ -58,7 +58,7 @@ class Queues(Workload):
             workers.create_task(log.queue(_TOPIC, group="second", results="none").work(self._copy))
 
     async def _copy(self, task: Task[bytes]) -> None:
-        if task.id not in self._refused:  # the worker must excuse this, and later forget the task
+        if task.id not in self._refused:  # the worker must retry the task, and later forget its failure
             self._refused.add(task.id)
             raise ConnectionRefusedError
         self._refused.remove(task.id)
