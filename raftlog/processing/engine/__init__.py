@@ -5,6 +5,5 @@ one batch through an operator, with one ``call`` for each record or timer unless
 ``columns`` parses records for those shortcuts, and ``copying`` is the shortcut of a ``regroup`` by fields.
 ``early_results`` collects the changed windows of a transaction.
 
-When a call fails, a ``rehearsal`` tries the later records on a scratch copy of the state, to rule out an
-outage, and ``verdicts`` remembers the outcomes.
+``skipped_calls`` remembers the calls that have become dead letters, so that a repeated step passes over them.
 """

@@ -10,6 +10,7 @@ import random
 import pytest
 
 from raftlog import EventTime, agg, serde, windows
+from raftlog.errors import InvalidRecord
 from tests.processing.aggregates.aggregates_kit import (
     ALL,
     SHAPES,
@@ -117,7 +118,7 @@ def run_with_crashes(rng, partitions, window, time):
         alive.append(name)
         settings = {"transaction_timeout_ms": 2000, "consumer": {"session_timeout_ms": 3000}}
         settings |= rng.choice([{}, {"batch_records": 20}])
-        world.start(window, name, event_time=time, on_step=crash, **settings)
+        world.start(window, name, event_time=time, dead_letter_on=InvalidRecord, on_step=crash, **settings)
 
     with StateWorld(len(partitions)) as world:
         alive = []
@@ -131,9 +132,9 @@ def run_with_crashes(rng, partitions, window, time):
         while alive:
             world.loop.kill(alive.pop())
         world.loop.run_for(5.0)
-        world.process(window, event_time=time)
+        world.process(window, event_time=time, dead_letter_on=InvalidRecord)
         state = {each.key: each.value for each in world.records("g.state") if each.key != b"p"}
-        world.process(window, "drain", event_time=time)
+        world.process(window, "drain", event_time=time, dead_letter_on=InvalidRecord)
         return {key: value for key, value in state.items() if value}, *map(
             world.records, ("out", "g.late", "in.dead")
         )

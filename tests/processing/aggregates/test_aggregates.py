@@ -195,20 +195,25 @@ def test_a_misspelt_field_ends_a_run_and_can_be_corrected(world, count, field, t
 @pytest.mark.slow
 @pytest.mark.parametrize(("good", "bad"), [(0, 1), (0, 50), (5, 50)], ids=["quiet", "misspelt", "renamed"])
 @pytest.mark.parametrize("value", [b'{"at":1,"y":1}', b'{"y":1,"x":1}'], ids=["aggregate", "time"])
-def test_a_worker_waits_until_a_later_record_is_valid(world, caplog, good, bad, value):
+def test_a_worker_waits_at_a_missing_field_until_the_program_skips_it(world, caplog, good, bad, value):
     world.write(rows([1] * good) + [(b"k", value, 0)] * bad)
     world.start(SUM, event_time=TIME)
     world.loop.run_for(70.0)
     assert "the worker is waiting" in caplog.text
     assert "is missing: the value has" in caplog.text
-    assert "dead letter:" not in caplog.text
+    assert "pass dead_letter_on=raftlog.errors.InvalidRecord" in caplog.text
     world.write([*rows([1]), (b"k", encoded(5000, 0), 0)])
-    world.loop.run_for(10.0)
+    world.loop.run_for(70.0)
+    assert "dead letter:" not in caplog.text
+    assert world.records() == []
+
+    world.loop.kill("worker")
+    world.process(SUM, event_time=TIME, dead_letter_on=InvalidRecord)
     assert (values_of(world.records()), len(world.records("in.dead"))) == ([good + 1], bad)
 
 
 @pytest.mark.slow
-def test_records_of_another_source_do_not_show_that_a_name_is_right(world, caplog):
+def test_a_worker_names_the_source_whose_records_lack_the_field(world, caplog):
     world.ask(lambda log: log.create_topic("other"))
     world.write([(b"k", b'{"at":0,"y":1}', 0)] * 20, "other")
     world.write(rows([1] * 20))
@@ -241,12 +246,14 @@ def test_a_window_that_the_sink_rejects_keeps_its_results_for_a_retry(world):
     world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 4096}))
     world.write((b"%d" % key, encoded(1, x), 0) for key, x in enumerate(["a", long, "b", "c"]))
     world.write([(b"0", encoded(5000, "d"), 0)])
-    world.process(window := windows.tumbling("1s", agg.last("x")), event_time=TIME)
+    world.process(
+        window := windows.tumbling("1s", agg.last("x")), event_time=TIME, dead_letter_on=InvalidRecord
+    )
     assert [json.loads(each) for each in world.values("in.dead")] == [[[0, 1000, long]]]
     world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 8192}))
     (letter,) = world.ask(lambda log: log.dead_letters("in"))
     world.ask(lambda log: log.retry_dead_letters("in", [letter.id]))
-    world.process(window, event_time=TIME)
+    world.process(window, event_time=TIME, dead_letter_on=InvalidRecord)
     assert values_of(world.records()) == ["a", "b", "c", long]
 
 
@@ -268,13 +275,13 @@ def test_a_timestamp_function_that_returns_seconds_causes_one_warning(caplog):
 
 
 @pytest.mark.slow
-def test_a_later_run_without_any_valid_record_consumes_no_more_than_five(world):
+def test_a_later_run_without_any_valid_record_consumes_nothing(world):
     world.write(rows([1]))
     world.process(SUM, event_time=TIME)
     world.write(rows(["bad"] * 8))
-    with pytest.raises(ProcessingFailed, match="8 records and succeeded for none"):
+    with pytest.raises(ProcessingFailed, match="offset 1, because all calls have failed"):
         world.process(SUM, event_time=TIME)
-    assert world.process(SUM, event_time=TIME, failures_max=1_000_000).dead_letters == 8
+    assert world.process(SUM, event_time=TIME, dead_letter_on=InvalidRecord).dead_letters == 8
 
 
 @pytest.mark.slow

@@ -64,7 +64,7 @@ def test_a_returned_batch_keeps_its_fields_and_drops_the_records_columns(
 def test_a_record_that_does_not_match_is_a_dead_letter_alone(world, bad):
     seen = []
     world.send([b"not json" if at in bad else each for at, each in enumerate(texts(30))])
-    world.call(lambda batch: seen.extend(batch["text"]) or lengths(batch))
+    world.call(lambda batch: seen.extend(batch["text"]) or lengths(batch), dead_letter_on=InvalidRecord)
     assert world.results() == {at: {"length": at} for at in range(30) if at not in bad}
     dead = world.records(DEAD)
     assert sorted(int(each.key) for each in dead) == list(bad)
@@ -87,7 +87,10 @@ def test_a_misspelt_schema_consumes_nothing(world):
 @pytest.mark.slow
 def test_a_row_that_json_cannot_hold_is_a_dead_letter_alone(world):
     world.send(texts(8))
-    world.call(lambda batch: {"raw": [b"\xff" if text == "xxx" else b"ok" for text in batch["text"]]})
+    world.call(
+        lambda batch: {"raw": [b"\xff" if text == "xxx" else b"ok" for text in batch["text"]]},
+        dead_letter_on=InvalidRecord,
+    )
     assert (sorted(world.results()), [each.key for each in world.records(DEAD)]) == (
         [0, 1, 2, 4, 5, 6, 7],
         [b"3"],
@@ -229,7 +232,7 @@ def test_a_large_integer_beside_a_null_keeps_its_digits_in_a_changed_object(worl
 @pytest.mark.slow
 def test_the_dead_letter_of_a_record_with_a_rare_type_names_the_remedy(world):
     world.send([{"a": "007" if at == 20 else 1} for at in range(30)])
-    world.call(lambda batch: {"a": batch["a"]}, schema="json")
+    world.call(lambda batch: {"a": batch["a"]}, schema="json", dead_letter_on=InvalidRecord)
     (dead_letter,) = world.records(DEAD)
     assert any(b"schema=" in value for _, value in dead_letter.headers)
 
@@ -370,7 +373,7 @@ def test_the_errors_advice_for_an_image_in_a_column_works(world):
         copies = [png if key == b"0" else base64.b64encode(png).decode() for key in batch["key"]]
         return batch | {"copy": copies}
 
-    world.call(copy, schema=Photo)
+    world.call(copy, schema=Photo, dead_letter_on=InvalidRecord)
     assert world.results() == {1: dict.fromkeys(["image", "copy"], base64.b64encode(png).decode())}
     (dead,) = world.records(DEAD)
     assert b"b64encode" in b"".join(value for _, value in dead.headers)

@@ -126,7 +126,7 @@ def test_bisecting_a_batch_finds_exactly_the_bad_records(world: ProcessWorld, or
         return [KeyError("returned") if each.value == b"40" else upper(each) for each in records]
 
     world.fill(60)
-    stats = world.process(model, batch_size=16, order=order)
+    stats = world.process(model, batch_size=16, order=order, dead_letter_on=(ValueError, KeyError))
     assert sorted(map(int, world.read(DEAD))) == [7, 31, 40]
     assert stats.records_out == 57
 
@@ -144,28 +144,20 @@ def test_at_most_once_does_not_bisect_a_batch(world: ProcessWorld) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("settings", [{"batch_size": 16}, {"threads": 32}, {"failures_max": 10}])
+@pytest.mark.parametrize(
+    "settings", [{"batch_size": 16}, {"threads": 32}, {"failures_max": 10, "retries": 0}]
+)
 def test_a_broken_function_stops_the_worker(world: ProcessWorld, settings: dict[str, Any]) -> None:
     async def broken(_: Any) -> None:
         raise RuntimeError("out of memory")
 
-    is_counting = "failures_max" in settings
-    reason = "10 consecutive records failed" if is_counting else "succeeded for none"
+    is_limited = "failures_max" in settings
+    reason = "10 consecutive records became dead letters" if is_limited else "all calls have failed"
     world.fill(100)
     with pytest.raises(ProcessingFailed, match=rf"{reason}.*out of memory"):
         world.process(broken, **settings)
     stats = world.process()
-    assert stats.records_out == (91 if is_counting else 100)
-
-
-@pytest.mark.slow
-def test_bad_records_that_finish_last_are_not_mistaken_for_a_broken_function(world: ProcessWorld) -> None:
-    async def ask(record: Record) -> bytes:
-        await asyncio.sleep(0.001)
-        return upper(record) if int(record.value) % 5 else b"%d" % (1 // 0)
-
-    world.fill(60)
-    assert world.process(ask, threads=64).dead_letters == 12
+    assert stats.records_out == (90 if is_limited else 100)
 
 
 @pytest.mark.slow

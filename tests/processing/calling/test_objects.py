@@ -42,7 +42,9 @@ def test_a_function_takes_and_returns_objects(world, settings):
     world.write([(b"k", b"not JSON", 0), (b"k", b'{"amount":3}', 0), (b"k", b'{"amount":4}', 0)])
     function = (lambda records: list(map(double, records))) if "batch_size" in settings else double
     orders = serde.pydantic(Order)
-    world.process(function, value_deserializer=orders, value_serializer=orders, **settings)
+    world.process(
+        function, value_deserializer=orders, value_serializer=orders, dead_letter_on=InvalidRecord, **settings
+    )
     assert sorted(json.loads(each)["amount"] for each in world.values()) == [0, 2, 4, 6, 8]
     (letter,) = world.records("in.dead")
     assert letter.value == b"not JSON"

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.errors import RequestTimeout
+from raftlog.errors import InvalidRecord, RequestTimeout
 from raftlog.schemas.inferring import schema_for
 from raftlog.schemas.strays import LiveInference
 from tests.client.transaction_kit import OTHER, TOPIC
@@ -133,7 +133,7 @@ def test_a_stray_is_a_dead_letter_alone_wherever_the_worker_restarts(world, rest
     values = [{"amount": each} for each in (*range(5), "n/a", *range(5, 25))]
     for some in filter(None, (values[:restart_at], values[restart_at:])):
         world.send(some)
-        world.call(double, schema="json", **settings)
+        world.call(double, schema="json", dead_letter_on=InvalidRecord, **settings)
     assert doubled(world) == list(range(0, 50, 2))
     (dead,) = world.records(DEAD)
     assert b"amount is a string, but a number in the records" in b"".join(value for _, value in dead.headers)
@@ -171,5 +171,5 @@ def test_a_worker_that_cannot_read_around_its_batch_waits_and_does_not_guess(wor
 
     monkeypatch.setattr(OffsetFinder, "read_at", fail_at_first)
     world.send([{"amount": each} for each in ("n/a", 1, 2, 3)])
-    world.call(double, schema="json", batch_size=1)
+    world.call(double, schema="json", dead_letter_on=InvalidRecord, batch_size=1)
     assert (doubled(world), failures) == ([2, 4, 6], [])

@@ -87,7 +87,7 @@ def test_where_drops_records_that_have_no_time(world, ping, timestamp):
 
 
 @pytest.mark.slow
-def test_dropped_records_are_no_evidence_that_a_misspelt_time_field_exists(world):
+def test_a_misspelt_time_field_ends_a_run_although_some_records_are_dropped(world):
     world.write((b"k", b'{"keep":%d,"at":1700000000000}' % (n % 2), 0) for n in range(40))
     kept = regroup("in", lambda record: b"", where=lambda record: record.value["keep"])
     settings = {"event_time": EventTime(0, "ta"), "value_deserializer": serde.json}

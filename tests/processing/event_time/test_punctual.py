@@ -6,6 +6,7 @@ import json
 import pytest
 
 from raftlog import EventTime, State, agg, joins, regroup, windows
+from raftlog.errors import InvalidRecord
 from raftlog.processing.event_time.idleness import Observation, Sightings
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stateful_stage import ownership
@@ -211,7 +212,9 @@ def test_a_fast_clock_makes_no_other_record_late(window):
 @pytest.mark.parametrize("window", [NAMED, pytest.param(COUNT, marks=pytest.mark.slow)])
 def test_an_outlier_counts_but_advances_nothing(world, window, batch_records, times, late, watermark):
     world.write(at(*times), partition=0)
-    stats = world.process(window, event_time=ON_TIME, batch_records=batch_records)
+    stats = world.process(
+        window, event_time=ON_TIME, batch_records=batch_records, dead_letter_on=InvalidRecord
+    )
     assert (stats.late, stats.watermarks[0]) == (late, watermark)
     world.process(window, "drain", event_time=ON_TIME)
     assert sum(each[3] for each in world.windows()) == len(times) - late - stats.dead_letters

@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from raftlog import Output, Record, State, agg, regroup, serde, windows
-from raftlog.errors import ConfigError, InvalidField, ProcessingFailed
+from raftlog.errors import ConfigError, InvalidField, InvalidRecord, ProcessingFailed
 from raftlog.processing.planning.stages import plan_stages
 from tests.processing.aggregates.aggregates_kit import world
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, count
@@ -167,12 +167,19 @@ def test_a_misspelt_key_behind_a_filter_ends_a_run_and_can_be_corrected(world, s
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"event_time": ON_TIME}])
 @pytest.mark.parametrize("key", ["shop", by_shop])
-def test_only_a_record_that_the_filter_keeps_shows_that_other_keys_are_bad(world, caplog, settings, key):
+def test_a_record_without_its_key_waits_behind_a_filter_until_the_program_skips_it(
+    world, caplog, settings, key
+):
     world.write((None, value, 0) for value in [FREE, b'{"price": 1}', FREE] * 8)
     world.start(lambda _: b"", names=paid_sales(key), **JSON, **settings)
     world.loop.run_for(15.0)
     assert "the worker is waiting" in caplog.text
-    assert "dead letter:" not in caplog.text
     world.write((None, value, 0) for value in [*[FREE] * 300, SALE, SALE])
     world.loop.run_for(20.0)
+    assert "dead letter:" not in caplog.text
+    assert world.records() == []
+
+    world.loop.kill("worker")
+    skipped = KeyError if key is by_shop else InvalidRecord
+    world.process(lambda _: b"", names=paid_sales(key), dead_letter_on=skipped, **JSON, **settings)
     assert (len(world.records()), len(world.records("in.dead"))) == (2, 8)

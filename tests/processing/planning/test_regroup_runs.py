@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftlog import EventTime, regroup, serde
+from raftlog.errors import InvalidRecord
 from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.engine import copying, function
 from raftlog.processing.workers import sending
@@ -43,7 +44,14 @@ def regrouped(seed):
     with StateWorld(partitions=2) as world:
         world.ask(write)
         names = regroup("in", key=rng.choice(["page", ["page", "user"]])), "out", "g"
-        stats = world.process(seen.append, names=names, event_time=time, dead_letters="dead", **settings)
+        stats = world.process(
+            seen.append,
+            names=names,
+            event_time=time,
+            dead_letters="dead",
+            dead_letter_on=InvalidRecord,
+            **settings,
+        )
         dead = [(each.value, each.key) for each in world.records("dead")]
         progress = {
             each.partition: json.loads(each.value)["watermark"] for each in world.records(state_of(world))
@@ -84,6 +92,6 @@ def test_only_the_result_that_is_too_large_for_the_sink_becomes_a_dead_letter(is
         world.ask(lambda log: log.alter_topic("out", {"max_message_bytes": 2000}))
         keys = [b"%d" % n for n in range(100)]
         world.write([*((key, b"", 0) for key in [*keys, b"5" * 3000]), (b"next", b"", 5000)])
-        stats = world.process(COUNT, event_time=ON_TIME, on_step=steps.append)
+        stats = world.process(COUNT, event_time=ON_TIME, on_step=steps.append, dead_letter_on=InvalidRecord)
         assert [each.key for each in world.records()] == sorted(keys)
     assert (stats.dead_letters, stats.timers_fired, stats.rewinds) == (1, 100, is_limit_new)

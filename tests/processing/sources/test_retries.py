@@ -49,7 +49,7 @@ def world():
 @cases()
 def test_a_processor_that_starts_later_runs_each_retry_once(mode, kind):
     with Pipeline(mode) as pipeline:
-        fail_some(pipeline)
+        fail_some(pipeline, retries=0)
         assert RETRIES not in pipeline.ask(lambda log: log.topics())
         assert [each.group for each in retry(pipeline)] == ["g", "g"]
         assert retry(pipeline) == listed(pipeline) == []
@@ -66,9 +66,8 @@ def test_a_running_processor_retries_records_that_fail_again(mode, kind):
     with Pipeline(mode) as pipeline:
         pipeline.bad = set(range(20))
         pipeline.feed(22)
-        pipeline.begin()
+        pipeline.begin(retries=0)
         pipeline.catch_up(60)
-        # No new record arrives, so nothing shows that the function works.
         retry(pipeline)
         pipeline.loop.run_until(lambda: pipeline.processing.stats.dead_letters == 40, 20)
         letters = listed(pipeline)

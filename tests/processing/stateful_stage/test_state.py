@@ -13,7 +13,7 @@ import pytest
 import raftlog
 from raftlog import EventTime, KeyState, Output, Record, State, aio, windows
 from raftlog.client.consumer.assignment import Assignment
-from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
+from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed, StateMismatch
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stored_state.layout import InputProgress, Progress
 from tests.broker.archiving.archive_kit import Site
@@ -173,7 +173,7 @@ def test_windows_late_records_and_invalid_times(world: StateWorld, batch_records
     times = [100, 1100, 950, 1200, 999, -5, 10**15, 2300]
     world.write((b"a", b"%d" % at, 1) for at in times)
     time = EventTime("200ms", timestamp=lambda record: int(record.value))
-    stats = world.process(COUNT, event_time=time, batch_records=batch_records)
+    stats = world.process(COUNT, event_time=time, batch_records=batch_records, dead_letter_on=InvalidRecord)
     assert world.windows() == [(b"a", 0, 1000, 2), (b"a", 1000, 2000, 2)]
     assert [each.timestamp_ms for each in world.records()] == [999, 1999]
     assert (world.values("g.late"), world.values("in.dead")) == (["999"], ["-5", str(10**15)])

@@ -145,7 +145,7 @@ def test_a_window_whose_key_fails_is_a_dead_letter_with_its_whole_result():
     window = windows.hopping("8s", "1s", agg.count(), key=lambda key, start, end: b"%d" % (1 // (end - 3000)))
     with StateWorld() as world:
         world.write((b"k", b"", at) for at in (0, 1000, 2000, 3000))
-        world.process(window, "drain", event_time=EventTime(0))
+        world.process(window, "drain", event_time=EventTime(0), dead_letter_on=ZeroDivisionError)
         assert [each[3] for each in world.windows()] == [1, 2, 4, 4, 4, 4, 4, 3, 2, 1]
         assert world.values("in.dead") == ["[[-5000,3000,3]]"]
 

@@ -237,7 +237,9 @@ def test_finished_batches_are_committed_before_a_rebalance(
 
 @pytest.mark.slow
 def test_a_dead_letter_shares_the_transaction_of_its_neighbours(world: StateWorld, sizes: list[int]) -> None:
-    world.process(lambda record: 1 // 0 if record.offset == 31 else record.value)
+    world.process(
+        lambda record: 1 // 0 if record.offset == 31 else record.value, dead_letter_on=ZeroDivisionError
+    )
     assert (world.values("in.dead"), world.values()) == (["31"], NUMBERS[:31] + NUMBERS[32:])
     assert sizes[2] >= 40
 

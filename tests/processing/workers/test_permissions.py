@@ -49,8 +49,8 @@ def test_permissions_for_state_and_late_records(cluster: LocalCluster) -> None:
     cluster.log.allow("pipeline", "write", "topic", "billing.late")
     total = raftlog.windows.tumbling("1s", lambda total, record: total + int(record.value), 0)
     with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
-        time = raftlog.EventTime(0)
-        stats = log.process("orders", "invoices", "billing", total, until="drain", event_time=time).wait(120)
+        settings = {"event_time": raftlog.EventTime(0), "dead_letter_on": ValueError}
+        stats = log.process("orders", "invoices", "billing", total, until="drain", **settings).wait(120)
     assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
 
 

@@ -195,7 +195,7 @@ def test_millions_of_dead_letters_do_not_fill_the_log(caplog: pytest.LogCaptureF
         def never(record: Record) -> None:
             raise ValueError("never")
 
-        assert world.process(never, retries=0).dead_letters == 1100
+        assert world.process(never, retries=0, failures_max=None).dead_letters == 1100
     lines = [each.getMessage() for each in caplog.records if "a dead letter" in each.getMessage()]
     assert len(lines) == 12
     assert "number 1000 for this worker" in lines[-1]
@@ -210,7 +210,7 @@ def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
 
     with ProcessWorld() as world:
         world.fill(20)
-        stats = world.process(bad, dead_letters="graveyard")
+        stats = world.process(bad, dead_letters="graveyard", dead_letter_on=(UnknownTopic, InvalidRecord))
         assert (stats.dead_letters, stats.records_out) == (2, 18)
         assert sorted(world.read("graveyard")) == [b"7", b"8"]
         assert b"half" not in world.read(OTHER), (

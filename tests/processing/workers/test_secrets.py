@@ -50,7 +50,7 @@ def call_service(_record):
 def test_a_processor_shows_no_secret(caplog):
     with StateWorld() as world:
         world.add("a")
-        world.start(call_service)
+        world.start(call_service, retries=3)
         world.loop.run_for(15)
         (letter,) = world.ask(lambda log: log.dead_letters("in"))
         error = world.ask(lambda log: log.describe_group("g")).processor.error
