@@ -12,7 +12,7 @@ import pytest
 
 from raftlog.broker.queues.custom_task_ids import RESERVATION_MS, IdReservations
 from raftlog.broker.queues.settler import Settler
-from raftlog.errors import ConfigError, RequestTimeout, TaskLost, UnknownTask, UnknownTopic
+from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout, TaskLost, UnknownTask, UnknownTopic
 from raftlog.state.partition import PartitionState
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
@@ -280,7 +280,7 @@ def test_after_retries_are_lowered_the_failure_reason_names_no_worker(world):
 
 
 @pytest.mark.slow
-def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
+def test_a_result_that_cannot_be_written_does_not_repeat_the_work_if_it_is_named(world):
     async def use(queue):
         task_id = await queue.put(b"x")
         with (await queue.take())[0] as task:
@@ -288,7 +288,7 @@ def test_a_result_that_cannot_be_written_does_not_repeat_the_work(world):
         assert await queue.take(timeout=5) == []
         return await queue.inspect(task_id)
 
-    status = on_queue(world, use)
+    status = on_queue(world, use, dead_letter_on=InvalidRecord)
     assert (status.state, "pydantic model, got object" in status.note) == ("failed", True)
 
 
@@ -304,7 +304,7 @@ def test_each_new_kind_of_failure_and_each_last_attempt_has_a_traceback(world, c
                     if task.attempt == 1:
                         raise ConnectionError("away")
 
-    on_queue(world, use, retry_delay=0)
+    on_queue(world, use, retries=3, retry_delay=0)
     logged = [each.exc_info[0] for each in caplog.records if each.exc_info]
     assert logged == [ConnectionError, KeyError, KeyError]
 

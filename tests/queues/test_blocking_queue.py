@@ -24,7 +24,7 @@ from waiting import PATIENCE_S, until
 from raftlog import Log
 from raftlog.client.cluster.waiting import Register, block_until
 from raftlog.config import QueueConfig
-from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout, UseAfterFork
+from raftlog.errors import Closed, ConfigError, ProcessingFailed, RaftlogError, RequestTimeout, UseAfterFork
 from raftlog.queues import sync_queue
 from raftlog.queues.context import QueueContext
 from raftlog.queues.receiver import TaskChunk, TaskReceiver
@@ -128,7 +128,14 @@ def test_interrupt_at_any_point_loses_no_task(log: Log) -> None:
             except Interrupted:
                 pass
             while queue.size():
-                for task in queue.take(3, timeout=0.05):
+                try:
+                    tasks = queue.take(3, timeout=0.05)
+                except ProcessingFailed as error:
+                    # The interrupt has made ``use`` drop tasks that it had taken.
+                    if steps is None or "without settling it" not in str(error):
+                        raise
+                    continue
+                for task in tasks:
                     with task:
                         got.append(task.value)
         assert set(got) == values

@@ -17,6 +17,7 @@ from raftlog.errors import (
     InvalidRecord,
     InvalidTopic,
     PermissionDenied,
+    ProcessingFailed,
     RequestTimeout,
     TaskCancelled,
     TaskFailed,
@@ -158,7 +159,7 @@ def test_a_task_that_fails_is_tried_again_and_becomes_a_dead_letter(world: Queue
     tried: list[tuple[int, float]] = []
 
     async def fail() -> None:
-        async with world.log("ann") as log, log.queue(TOPIC, retries=2) as queue:
+        async with world.log("ann") as log, log.queue(TOPIC, retries=2, retry_delay=1) as queue:
             async for task in queue:
                 async with task:
                     tried.append((task.attempt, now(world)))
@@ -628,22 +629,25 @@ def test_invalid_queue_operations_are_rejected(world: QueueWorld) -> None:
 
 
 @pytest.mark.slow
-def test_task_dropped_without_being_settled_is_retried(
-    world: QueueWorld, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_task_dropped_without_being_settled_is_retried(world: QueueWorld) -> None:
     world.put(b"a")
     seen: list[int] = []
 
+    async def drop(queue: Any) -> None:
+        async for task in queue:
+            seen.append(task.attempt)
+            del task
+
     async def forget() -> None:
         async with world.log("ann") as log, log.queue(TOPIC, retries=1) as queue:
-            async for task in queue:
-                seen.append(task.attempt)
-                del task
+            for _ in range(2):
+                with pytest.raises(ProcessingFailed, match="with task:"):
+                    await drop(queue)
+            assert await queue.take(timeout=10) == []
 
-    world.start("ann", forget())
+    world.run(forget(), "ann")
     world.until(lambda: world.finished() == 1, 30)
     assert seen == [1, 2]
-    assert "with task:" in caplog.text
     assert len(world.read(f"{TOPIC}.dead")) == 1
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 
+from raftlog import RetryLater
 from raftlog.config import QueueConfig
 from raftlog.errors import ConfigError, ProcessingFailed
 from tests.queues.queue_world import TOPIC, QueueWorld
@@ -89,18 +90,18 @@ def test_until_end_waits_for_a_task_that_another_worker_holds_and_through_an_out
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("error", "least_s"), [(KeyError("typo"), 10), (ConnectionRefusedError("down"), 180)]
-)
-def test_until_end_raises_for_code_that_has_never_worked_and_the_corrected_code_does_all(error, least_s):
+@pytest.mark.parametrize(("is_delay_requested", "least_s"), [(False, 10), (True, 180)])
+def test_until_end_raises_for_code_that_has_never_worked_and_the_corrected_code_does_all(
+    is_delay_requested, least_s
+):
     async def broken(task):
-        raise error
+        raise RetryLater(2) if is_delay_requested else KeyError("typo")
 
     async def use(log):
         clock = asyncio.get_running_loop().time
         async with log.queue(TOPIC) as queue:
             ids, began = await queue.put_many([b"a"] * 30), clock()
-            with pytest.raises(ProcessingFailed, match=type(error).__name__):
+            with pytest.raises(ProcessingFailed, match="RetryLater" if is_delay_requested else "KeyError"):
                 await queue.work(broken, until="end")
             assert least_s <= clock() - began < least_s + 10
             await queue.work(echo, until="end")
@@ -110,14 +111,14 @@ def test_until_end_raises_for_code_that_has_never_worked_and_the_corrected_code_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["a slow task succeeds", "retries is passed"])
-def test_until_end_gets_past_tasks_that_really_are_bad(how):
+@pytest.mark.parametrize("settings", [{"dead_letter_on": KeyError}, {"retries": 3}], ids=["named", "retries"])
+def test_until_end_gets_past_tasks_that_really_are_bad(settings):
     async def picky(task):
         await asyncio.sleep({b"slow": 60}[task.value])
 
     async def use(log):
-        async with log.queue(TOPIC, **({"retries": 3} if how == "retries is passed" else {})) as queue:
-            await queue.put_many([b"slow"] * (how != "retries is passed") + [b"bad"] * 8)
+        async with log.queue(TOPIC, **settings) as queue:
+            await queue.put_many([b"slow"] * ("dead_letter_on" in settings) + [b"bad"] * 8)
             await queue.work(picky, until="end")
         assert len(await log.dead_letters(TOPIC)) == 8
 

@@ -64,7 +64,7 @@ def stored(world):
 
 
 @pytest.mark.slow
-def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, caplog):
+def test_a_worker_replaces_only_the_settings_that_it_passes(wide, caplog):
     async def use(log):
         assert await log.queue(TOPIC, order="key", retries=9).take(timeout=0) == []
         first = (await log.describe_queue(TOPIC)).settings
@@ -73,9 +73,10 @@ def test_a_worker_replaces_the_settings_with_its_own_and_its_defaults(wide, capl
 
     first, second = wide.use(use)
     assert (first["order"], first["retries"], first["rate_limit"]) == ("key", 9, None)
-    assert (second["order"], second["retries"], second["rate_limit"]) == ("key", 3, 5.0)
+    assert (second["order"], second["retries"], second["rate_limit"]) == ("key", 9, 5.0)
     assert "this worker has changed the settings" in caplog.text
-    assert "retries from 9 to 3, rate_limit from None to 5.0" in caplog.text
+    assert "rate_limit from None to 5.0" in caplog.text
+    assert "retries from 9" not in caplog.text
     restart(wide)
     assert [each.values() for each in stored(wide)] == [second] * 3
 
@@ -130,17 +131,17 @@ def test_a_worker_that_names_no_settings_uses_the_stored_ones(wide, stored_by):
 
 
 @pytest.mark.slow
-def test_a_worker_that_names_no_settings_adopts_later_ones_and_a_named_default_resets_them(world):
+def test_a_worker_that_names_no_settings_adopts_later_ones_and_none_clears_one(world):
     async def use(log):
         plain, seen = log.queue(TOPIC), []
         await plain.take(timeout=0)
-        for settings in ({"retries": 9}, {"rate_limit": None}):
+        for settings in ({"retries": 9}, {"rate_limit": None}, {"retries": None}):
             await log.queue(TOPIC, **settings).take(timeout=0)
             await plain.take(timeout=1)
             seen.append(plain._core.context.config.retries)
         return seen
 
-    assert world.use(use) == [9, 3]
+    assert world.use(use) == [9, 9, None]
 
 
 @pytest.mark.slow
@@ -213,8 +214,8 @@ def test_key_order_ends_with_the_workers_that_requested_it(world, monkeypatch, r
         async with log.queue(TOPIC, order="key") as old:
             await old.put_many([b"news"] * 3, keys=[b"ann"] * 3)
             assert len(await take_all(old)) == 1
-        async with log.queue(TOPIC, order="priority") as new:
-            await new.put(b"urgent", key=b"ann", priority=10)
+        async with log.queue(TOPIC) as putter, log.queue(TOPIC, order="priority") as new:
+            await putter.put(b"urgent", key=b"ann", priority=10)
             return [task.value for task in await take_all(new)]
 
     assert world.use(use) == [b"urgent", b"news", b"news", b"news"]

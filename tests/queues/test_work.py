@@ -190,7 +190,7 @@ def test_a_task_that_kills_its_workers_does_not_fail_other_tasks(world: QueueWor
                 await asyncio.Event().wait()
             done[task.value] += 1
 
-        async with world.log(name) as log, log.queue(TOPIC) as queue:
+        async with world.log(name) as log, log.queue(TOPIC, retries=3) as queue:
             await queue.work(render, threads=40)
 
     for number in range(4):

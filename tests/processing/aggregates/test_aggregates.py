@@ -219,7 +219,7 @@ def test_a_worker_names_the_source_whose_records_lack_the_field(world, caplog):
     world.write(rows([1] * 20))
     world.start(SUM, names=(["in", "other"], "out", "g"), event_time=TIME)
     world.loop.run_for(30.0)
-    assert "the call for other[0] offset 0 has been failing" in caplog.text
+    assert "the call for other[0] offset 0 has failed" in caplog.text
     assert "dead letter:" not in caplog.text
 
 

@@ -128,7 +128,7 @@ def test_without_a_schema_the_function_gets_the_raw_values(world):
 @pytest.mark.slow
 def test_inferred_columns_stay_for_later_batches(world):
     world.send([{"text": "a", "likes": 1}, {"text": "b"}, b"[]"])
-    world.call(lambda batch: batch, schema="json", batch_size=1)
+    world.call(lambda batch: batch, schema="json", batch_size=1, dead_letter_on=InvalidRecord)
     assert world.results() == {0: {"text": "a", "likes": 1}, 1: {"text": "b", "likes": None}}
     assert world.read(DEAD) == [b"[]"]
 
@@ -153,7 +153,7 @@ def test_async_classes_generators_and_regroup_work(world):
 
     world.loop.on_step = None  # The simulator's checks do not expect a regroup to delete records.
     world.send([*texts(5), b"{}"])
-    world.call(Model, source=regroup(TOPIC), threads=2)
+    world.call(Model, source=regroup(TOPIC), threads=2, dead_letter_on=InvalidRecord)
     assert (world.results(), closed) == ({at: {"length": at} for at in range(5)}, [True])
 
 
@@ -204,7 +204,7 @@ def test_reordered_rows_are_not_written_under_other_keys(world, batch_format, fu
 @pytest.mark.slow
 def test_a_tombstone_bypasses_a_function_that_cannot_recognize_it(world):
     world.send([{"text": "a", "likes": 2**60 + 1}, None, b"bad"])
-    world.call(lambda batch: {"user": batch["likes"]})
+    world.call(lambda batch: {"user": batch["likes"]}, dead_letter_on=InvalidRecord)
     assert (world.results(), world.read(DEAD)) == ({0: {"user": 2**60 + 1}, 1: None}, [b"bad"])
 
 

@@ -212,7 +212,7 @@ def test_a_record_with_one_bad_row_writes_none_of_its_rows(world):
             "word": [object() if bad else word for bad, word in zip(is_bad, rows["word"], strict=True)]
         }
 
-    world.call(split, record_columns=PLACE)
+    world.call(split, record_columns=PLACE, dead_letter_on=InvalidRecord)
     assert world.rows() == {at: rows for at, rows in WORDS.items() if at != 3}
     assert [each.key for each in world.records(DEAD)] == [b"3"]
 
@@ -249,7 +249,7 @@ def test_an_async_generator_that_fails_writes_nothing_for_that_record(world):
             yield {"n": [likes]}
             assert likes != 5
 
-    world.call(echo)
+    world.call(echo, dead_letter_on=AssertionError)
     assert sorted(json.loads(each)["n"] for each in world.read(OTHER)) == [*range(5), *range(6, 12)]
 
 

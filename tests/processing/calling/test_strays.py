@@ -148,7 +148,7 @@ def test_a_restarted_worker_whose_only_record_is_a_stray_looks_at_the_other_part
     world.send([{"amount": each} for each in range(5)])
     world.call(double, schema="json")
     world.run(send())
-    world.call(double, schema="json")
+    world.call(double, schema="json", dead_letter_on=InvalidRecord)
     assert (doubled(world), len(world.read(DEAD))) == ([0, 2, 4, 6, 8], 1)
 
 

@@ -173,7 +173,7 @@ def test_a_record_without_its_key_waits_behind_a_filter_until_the_program_skips_
     world.write((None, value, 0) for value in [FREE, b'{"price": 1}', FREE] * 8)
     world.start(lambda _: b"", names=paid_sales(key), **JSON, **settings)
     world.loop.run_for(15.0)
-    assert "the worker is waiting" in caplog.text
+    assert "will be repeated until it succeeds" in caplog.text
     world.write((None, value, 0) for value in [*[FREE] * 300, SALE, SALE])
     world.loop.run_for(20.0)
     assert "dead letter:" not in caplog.text

@@ -36,7 +36,9 @@ def test_at_most_once_calls_once_unless_retries_are_asked_for(order, settings, t
 def test_on_error_raise_stops_at_the_record_and_a_fixed_function_resumes_there(order):
     with ProcessWorld() as world:
         world.fill(20)
-        with pytest.raises(ProcessingFailed, match=r"offset 0: AttributeError.*valeu") as caught:
+        # Without an order, the random delays decide which record uses up its retries first.
+        offset = "0" if order == "partition" else r"\d+"
+        with pytest.raises(ProcessingFailed, match=rf"offset {offset}: AttributeError.*valeu") as caught:
             world.process(broken, on_error="raise", order=order)
         assert isinstance(caught.value.__cause__, AttributeError)
         assert world.process(upper, order=order).dead_letters == 0

@@ -22,6 +22,7 @@ from raftlog.errors import (
     InvalidTopic,
     RaftlogError,
     RequestTimeout,
+    UnknownPartition,
     UnknownTopic,
 )
 from raftlog.net.rpc import ProducePartition, ProduceRequest
@@ -210,7 +211,7 @@ def test_an_output_that_cannot_be_written_is_a_dead_letter_too() -> None:
 
     with ProcessWorld() as world:
         world.fill(20)
-        stats = world.process(bad, dead_letters="graveyard", dead_letter_on=(UnknownTopic, InvalidRecord))
+        stats = world.process(bad, dead_letters="graveyard", dead_letter_on=(UnknownTopic, UnknownPartition))
         assert (stats.dead_letters, stats.records_out) == (2, 18)
         assert sorted(world.read("graveyard")) == [b"7", b"8"]
         assert b"half" not in world.read(OTHER), (

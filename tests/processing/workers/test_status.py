@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -59,7 +60,7 @@ def test_a_waiting_or_stuck_processor_is_shown_but_does_not_affect_readiness(wor
     assert world.group().processor.for_s == pytest.approx(62, abs=1)
     found = world.health()
     assert found.state == "attention"
-    assert "waiting out failures for 1m (OSError: \\u001b[2J\\ud800 down)" in str(found)
+    assert "has been repeating a call for 1m (OSError: \\u001b[2J\\ud800 down)" in str(found)
     assert why_not_ready(*world.survey(), lambda _: True) == ""
     assert list(world.metric(catalogue.PROCESSOR_ERROR)) == [("OSError", GROUP)]
     assert world.metric(catalogue.PROCESSOR_WORKERS) == {("waiting", GROUP): 1}
@@ -87,7 +88,7 @@ def test_a_real_outage_and_a_hung_call_are_reported(world, order):
     world.produce(0, 40)
     world.start(call, order=order)
     world.loop.run_for(90)
-    assert "waiting out failures for 1." in str(world.health())
+    assert re.search(r"repeating the call for orders\[\d\] offset \d+ for 1\.", str(world.health()))
     assert "ConnectionError: the model server is down" in world.group().processor.error
     trouble.clear()
     world.loop.run_for(60)

@@ -313,10 +313,11 @@ def test_a_bounded_run_succeeds_if_others_take_over_from_a_worker_that_cannot_lo
 def test_workers_that_are_killed_now_and_then_during_an_outage_are_replaced_without_limit(pool):
     pool.lag, pool.records_per_s = 100, 0
     pool.start((1, 1))
-    for seconds in [300, 10] * 20:
+    # A replacement starts after a backoff of up to a minute.
+    for seconds in [300, 70] * 20:
         pool.loop.run_for(seconds)
         pool.workers[-1].kill()
-    pool.sizes(5)
+    pool.sizes(70)
     assert (len(pool.workers), pool.run.done()) == (41, False)
 
 
