@@ -646,7 +646,7 @@ def test_task_dropped_without_being_settled_is_retried(world: QueueWorld) -> Non
             assert await queue.take(timeout=10) == []
 
     world.run(forget(), "ann")
-    world.until(lambda: world.finished() == 1, 30)
+    world.until(world.is_over, 30)
     assert seen == [1, 2]
     assert len(world.read(f"{TOPIC}.dead")) == 1
 

@@ -214,8 +214,10 @@ def test_key_order_ends_with_the_workers_that_requested_it(world, monkeypatch, r
         async with log.queue(TOPIC, order="key") as old:
             await old.put_many([b"news"] * 3, keys=[b"ann"] * 3)
             assert len(await take_all(old)) == 1
-        async with log.queue(TOPIC) as putter, log.queue(TOPIC, order="priority") as new:
-            await putter.put(b"urgent", key=b"ann", priority=10)
+        async with log.queue(TOPIC, order="priority") as new:
+            assert len(await take_all(new)) == 3
+        async with log.queue(TOPIC, order="priority") as new:
+            await new.put(b"urgent", key=b"ann", priority=10)
             return [task.value for task in await take_all(new)]
 
     assert world.use(use) == [b"urgent", b"news", b"news", b"news"]
