@@ -142,6 +142,6 @@ def test_a_replacement_keeps_the_attempts_and_the_clock_of_until(way):
 
     with Models(way) as world:
         world.error_of_five = KeyError
-        world.to_end(retries=3, retry_delay=22)
+        world.to_end(retries=3, retry_delay=35)
         assert (world.calls_of_five, len(world.constructed_at)) == (4, 2)
         assert world.values("in.dead") == ["5"]

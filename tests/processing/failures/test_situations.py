@@ -126,7 +126,7 @@ class Trial(StateWorld):
         if running.done():
             return running.result()
         running.cancel()
-        self.loop.run_for(5)
+        self.loop.run_until(running.done, 100)  # A worker whose call hangs keeps its partitions for a while.
         return is_done
 
     def dead(self):
