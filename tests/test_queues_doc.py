@@ -123,7 +123,7 @@ def test_describe_shows_the_stored_settings(log):
     shown = run_command(log, "queues", "describe", "videos")
     for line in ("order +key", "time_limit +2h", "rate_limit +5 per second", "key_rate_limit +-"):
         assert re.search(rf"(?m)^{line} *$", shown), shown
-    assert json.loads(run_command(log, "queues", "list", "--json"))[0]["settings"]["retries"] == 3
+    assert json.loads(run_command(log, "queues", "list", "--json"))[0]["settings"]["time_limit"] == 7200
 
 
 def test_the_gunicorn_recipe_puts_a_task(log, monkeypatch):

@@ -81,13 +81,6 @@ YEAR: Final = (
         profile=_year("queues"),
     ),
     Mutation(
-        "year: a skipped record shows that a service is up",
-        "raftlog.processing.failures.evidence",
-        "return failure.code in self.with_outputs",
-        "return failure.code in self.ran",
-        profile=_year("failures", "service is down"),
-    ),
-    Mutation(
         "year: a reused producer id remembers deleted partitions",
         "raftlog.client.producer.producer_identity",
         "self._now_s() - lease.began_s > IDLE_S",

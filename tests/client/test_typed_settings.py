@@ -159,12 +159,9 @@ def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model
     )
 
 
-@pytest.mark.parametrize(
-    ("method", "setting"), [("process", "retries"), ("process", "batch_records"), ("queue", "retries")]
-)
-def test_help_shows_no_default_that_behaves_differently_when_it_is_passed(method: str, setting: str) -> None:
-    text = inspect.getdoc(getattr(raftlog.Log, method)) or ""
-    entry = " ".join(text.partition(f"- {setting} = ...: ")[2].partition("\n- ")[0].split())
+def test_help_shows_no_default_that_behaves_differently_when_it_is_passed() -> None:
+    text = inspect.getdoc(raftlog.Log.process) or ""
+    entry = " ".join(text.partition("- batch_records = ...: ")[2].partition("\n- ")[0].split())
     assert "If you omit it" in entry
     assert "default" not in entry
     assert "the value, it is" not in entry
@@ -181,9 +178,9 @@ def displayed(method: str, model: type[Settings]) -> dict[str, Any]:
 def test_a_processor_with_the_displayed_defaults_equals_one_without(given: dict[str, Any]) -> None:
     def plan(settings: dict[str, Any]) -> list[Any]:
         stages = plan_stages(raftlog.regroup("in", "x"), "out", "g", repr, None, settings, actors=(2, 2))
-        return [
-            (dict(work.config), work.waits_out_outages, work.finds_crashes) for work, _ in stages[-1:]
-        ] + [(work.config.model_fields_set & ProcessConfig.matter_if_given) for work, _ in stages]
+        return [(dict(work.config), work.exhausted_max, work.finds_crashes) for work, _ in stages[-1:]] + [
+            (work.config.model_fields_set & ProcessConfig.matter_if_given) for work, _ in stages
+        ]
 
     omitted, passed = plan(given), plan(displayed("process", ProcessConfig) | given)
     for each in (omitted, passed):

@@ -104,7 +104,7 @@ def process(case: Case, function, monkeypatch) -> tuple[dict[int, Any], list[Any
     monkeypatch.setattr("raftlog.data.column_batches.schema_of", lambda *_: case.schema)
     with ColumnWorld() as world:
         world.send([b"\xff", case.partial, case.whole])
-        world.call(function, batch_format="pyarrow")
+        world.call(function, batch_format="pyarrow", dead_letter_on=InvalidRecord)
         return world.results(), world.records(DEAD)
 
 

@@ -86,7 +86,7 @@ def test_a_value_has_its_fields(sample: str) -> None:
 def test_a_description_has_its_fields(name: str) -> None:
     stored = PICKLES["descriptions"][name]
     description = load(stored["pickle"])
-    fields = stored["fields"].split()
+    fields = [field for field in stored["fields"].split() if field != "has_tried_all"]  # 2.0 has removed it.
 
     assert type(description).__name__ == name
     assert [getattr(description, field) for field in fields] == fields

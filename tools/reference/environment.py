@@ -13,6 +13,7 @@ _OWN: Final = {
     "so that they do not prompt for one.",
     "RAFTLOG_DEPLOYMENT": "Set by raftlog in a [deployed program](../process/deployments.md), whose loops "
     "then wait at the gate. Do not set it yourself.",
+    "_RAFTLOG_WORKER_HISTORY": "Set by `raftlog work` when it replaces its own process.",
     "_RAFTLOG_COMPLETE": "Set by the shell during tab completion. While it is set, `raftlog` does not prompt "
     "for a password.",
 }

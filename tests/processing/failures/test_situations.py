@@ -176,6 +176,9 @@ def test_no_record_is_skipped_unless_the_program_says_so(name, way):
         else:
             assert ending is (situation.result is Result.FINISHES)
 
+        if situation.result is Result.WAITS:
+            trial.loop.run_for(500)  # The throttling ends, which would fail every call of the next run.
+
         # Either the program names the error of its bad records, or the cause of the failures is removed.
         if situation.bad_error is None:
             trial.situation = replace(situation, serve=lambda *_: None, until="end")
