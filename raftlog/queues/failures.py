@@ -191,7 +191,7 @@ class WorkerFailures:
             self._last_failed_at = now
             self.needs_success_reports = True
             self._check_overdue(task, error, now)
-            self.is_broken = self.is_replaceable and now >= streak.replace_at
+            was_broken, self.is_broken = self.is_broken, self.is_replaceable and now >= streak.replace_at
 
             delay_s = requested_s
             if delay_s is None:
@@ -200,7 +200,7 @@ class WorkerFailures:
                 limits.append(streak.replace_at if self.is_replaceable else math.inf)
                 random_s = backoff_s(task.failed + 1, FIRST_TASK_DELAY_S, self._random)
                 delay_s = min([random_s, *(limit - now for limit in limits if limit > now)])
-                if self.is_broken:
+                if self.is_broken and not was_broken:
                     delay_s = min(delay_s, FIRST_TASK_DELAY_S)
         self._tell_deployment(task, error, is_dead=False, delay_s=delay_s)
         if self.paused_until > now:

@@ -49,6 +49,7 @@ class CallOutcomes:
 
     Args:
         abandoned_threads: returns the number of threads whose calls have exceeded the time limit.
+        defer: offers to stop the worker with an error later, and returns False if it must stop now.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class CallOutcomes:
         queue: CallQueue,
         stats: ProcessStats,
         abandoned_threads: Callable[[], int],
+        defer: Callable[[ProcessingFailed], bool],
     ) -> None:
         self._config = work.config
         self._group = work.group
@@ -69,6 +71,7 @@ class CallOutcomes:
         self._queue = queue
         self._stats = stats
         self._abandoned_threads = abandoned_threads
+        self._defer = defer
 
         self._has_warned_of_order = False
         self._has_warned_of_threads = False
@@ -254,7 +257,9 @@ class CallOutcomes:
             call = self._note_failure(item, error)
             if call is None:
                 if (limit_error := self.count_dead_letter(item)) is not None:
-                    raise limit_error from error
+                    limit_error.__cause__ = error
+                    if not self._defer(limit_error):
+                        raise limit_error
             elif policy.is_ordered and policy.failing and item not in policy.failing:
                 called_later.append(item)
             else:

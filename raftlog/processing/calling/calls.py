@@ -15,6 +15,7 @@ from random import Random
 from typing import Any, Final
 
 from raftlog.client.consumer.group_membership import AfterJoining
+from raftlog.client.work.failure_streak import NeedsNewProcess
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import ProcessingFailed
@@ -66,6 +67,8 @@ class Calls:
         """Wakes the loop. It is set when items are done, and by the source when records arrive."""
         self.error: BaseException | None = None
         """The error that stops the worker, if a call has caused one."""
+        self.deferred_error: ProcessingFailed | None = None
+        """The error that stops the worker once it has finished the records that it has taken."""
         self.is_winding_down = False
         self.may_begin: Callable[[], bool] = lambda: True
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
@@ -84,6 +87,7 @@ class Calls:
             queue=self._queue,
             stats=stats,
             abandoned_threads=self._abandoned_threads,
+            defer=self._defer,
         )
         self.is_sequential: Final = self._queue.is_sequential
         self._timer: asyncio.TimerHandle | None = None
@@ -190,8 +194,19 @@ class Calls:
     def _stop_with(self, error: BaseException) -> None:
         self.error = self.error or error
 
+    def _defer(self, error: ProcessingFailed) -> bool:
+        """Postpone an error if stopping now would lose records, and return whether it is postponed.
+
+        With at-most-once, the records that the worker has taken are already committed.
+        """
+        if self._config.semantics != "at-most-once":
+            return False
+        self.deferred_error = self.deferred_error or error
+        self.is_winding_down = True
+        return True
+
     def _on_healer_ended(self, error: ProcessingFailed | None) -> None:
-        if error is not None:
+        if error is not None and not (isinstance(error, NeedsNewProcess) and self._defer(error)):
             self._stop_with(error)
         asyncio.get_running_loop().call_soon(self._on_changed)
 

@@ -78,7 +78,8 @@ class FailurePolicy:
         """Whether the worker must be replaced before its next call."""
 
         self._random = random
-        self._has_end = work.until_end
+        # With at-most-once, a worker that gave up would lose its records. Their retries are limited anyway.
+        self._has_end = work.until_end and config.semantics != "at-most-once"
         self._calls: dict[CallId, FailingCall] = {}
         """The calls that have failed, until their records are committed."""
         self._inherited_attempts: dict[CallId, int] = {}
@@ -163,7 +164,7 @@ class FailurePolicy:
         replace_at = streak.replace_at if self.is_replaceable else math.inf
         if now >= give_up_at:
             self.overdue = call
-        self.is_broken = now >= replace_at
+        was_broken, self.is_broken = self.is_broken, now >= replace_at
 
         if requested_s is not None:
             call.due_at = now + requested_s
@@ -171,7 +172,9 @@ class FailurePolicy:
             # A random delay ends at the next limit, so that the call which decides about it is made on time.
             random_due_at = now + backoff_s(call.attempts, self.rule.first_delay_s, self._random)
             limits = [limit for limit in (give_up_at, replace_at) if limit > now]
-            call.due_at = now if self.is_broken else min(random_due_at, *limits, math.inf)
+            # The replacement begins when a call is due. If a long call holds it up, the backoff goes on.
+            is_newly_broken = self.is_broken and not was_broken
+            call.due_at = now if is_newly_broken else min(random_due_at, *limits, math.inf)
         if retry_signal(error) is not None:
             self.paused_until = max(self.paused_until, call.due_at)
 

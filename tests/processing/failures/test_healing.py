@@ -145,3 +145,30 @@ def test_a_replacement_keeps_the_attempts_and_the_clock_of_until(way):
         world.to_end(retries=3, retry_delay=35)
         assert (world.calls_of_five, len(world.constructed_at)) == (4, 2)
         assert world.values("in.dead") == ["5"]
+
+
+@pytest.mark.parametrize("way", ["process", "queue"])
+def test_a_record_keeps_its_backoff_while_a_long_call_holds_up_the_replacement(way):
+    calls = []
+
+    class Model:
+        async def __call__(self, record):
+            if record.value == b"slow":
+                await asyncio.sleep(170)
+            else:
+                calls.append(world.loop.time())
+                await asyncio.sleep(0.01)
+                raise ConnectionError
+
+    async def work():
+        async with world.log("worker") as log:
+            if way == "queue":
+                await log.queue("in").work(Model, threads=2)
+            else:
+                await log.process("in", "out", "g", Model, threads=2).wait()
+
+    with StateWorld() as world:
+        world.write((value, value, world.loop.wall_ms()) for value in (b"down", b"slow"))
+        world.loop.run_as("worker", work())
+        world.loop.run_for(160)
+        assert 5 < len(calls) < 40
