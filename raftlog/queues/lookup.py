@@ -172,7 +172,7 @@ class TaskLookup:
             raise ConfigError(
                 f"priority={priority} would be ignored, because the queue has "
                 f"order={min(orders, default=context.config.order)!r}",
-                hint='start its workers with order="priority", and pass that here if they may start later',
+                hint='start a worker with order="priority" first, or pass that here if none has run yet',
             )
         self._priority_check_valid_until = _now() + _PRIORITIES_CACHE_S
 

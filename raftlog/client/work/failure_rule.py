@@ -6,10 +6,13 @@ because a failure that hits some records looks the same whether they are bad or 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from random import Random
 from typing import Final
+
+from pydantic import ValidationError
 
 from raftlog.client.work.retry_later import retry_after_s
 from raftlog.client.work.runner import retry_signal
@@ -70,7 +73,11 @@ def _source_name_of(kind: type[BaseException]) -> str:
     """Return a class's name as a program would write it."""
     if kind.__module__ in ("builtins", "__main__") or "<locals>" in kind.__qualname__:
         return kind.__qualname__.rpartition("<locals>.")[2]
-    return f"{kind.__module__}.{kind.__qualname__}"
+    if kind is ValidationError:  # pydantic defines it in another package
+        return "pydantic.ValidationError"
+    public_module = kind.__module__.partition("._")[0]
+    is_exported = getattr(sys.modules.get(public_module), kind.__qualname__, None) is kind
+    return f"{public_module if is_exported else kind.__module__}.{kind.__qualname__}"
 
 
 def kind_of(error: BaseException) -> str:

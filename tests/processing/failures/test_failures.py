@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import re
+import zipfile
 from collections import Counter
 from itertools import pairwise
 
+import pydantic
 import pytest
 
 import raftlog
 from raftlog import RetryLater
+from raftlog.client.work.failure_rule import FailureRule
 from raftlog.errors import AlreadyCommitted, InvalidRecord, ProcessingFailed, TimeLimitExceeded
 from tests.processing.failures.failures_kit import FAILURES, MODES, Pipeline, cases
 
@@ -265,6 +269,18 @@ def test_the_default_of_failures_max_counts_only_dead_letters_in_a_row(mode, set
         assert len(pipeline.dead()) == 2 * limit - 1
 
 
+@pytest.mark.parametrize("mode", ["plain", "threads", "batches"])
+def test_failures_max_loses_no_record_that_at_most_once_has_committed(mode):
+    with Pipeline(mode) as pipeline:
+        pipeline.bad = set(range(2, 40))
+        pipeline.feed(60)
+        with pytest.raises(ProcessingFailed, match="3 consecutive records"):
+            pipeline.to_end(semantics="at-most-once", failures_max=3)
+        pipeline.to_end(semantics="at-most-once")
+        written = [int(each.split()[0]) for each in pipeline.values()]
+        assert sorted(written + pipeline.dead()) == list(range(60))
+
+
 @pytest.mark.parametrize("error", [RetryLater(1), AlreadyCommitted("an earlier call's transaction")])
 def test_some_errors_are_no_attempt_and_match_nothing(error):
     def refuse():
@@ -326,3 +342,15 @@ def test_a_deserializers_outage_is_no_invalid_record(mode):
         pipeline.feed(5)
         pipeline.to_end(value_deserializer=deserialize, dead_letter_on=InvalidRecord)
         pipeline.check()
+
+
+@pytest.mark.parametrize(
+    ("error", "name"),
+    [
+        (pydantic.ValidationError.from_exception_data("Order", []), "pydantic.ValidationError"),
+        (zipfile.BadZipFile(), "zipfile.BadZipFile"),
+        (concurrent.futures.CancelledError(), "concurrent.futures.CancelledError"),
+    ],
+)
+def test_the_advised_argument_uses_the_public_name_of_a_class(error, name):
+    assert FailureRule().skip_argument(error) == f"dead_letter_on={name}"
