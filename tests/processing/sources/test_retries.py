@@ -66,7 +66,7 @@ def test_a_running_processor_retries_records_that_fail_again(mode, kind):
     with Pipeline(mode) as pipeline:
         pipeline.bad = set(range(20))
         pipeline.feed(22)
-        pipeline.begin(retries=0)
+        pipeline.begin(dead_letter_on=ZeroDivisionError)
         pipeline.catch_up(60)
         retry(pipeline)
         pipeline.loop.run_until(lambda: pipeline.processing.stats.dead_letters == 40, 20)
