@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
+from raftlog.errors import InvalidRecord
 from tests.client.transaction_kit import TOPIC
 from tests.processing.calling.column_kit import ColumnWorld
 
@@ -139,12 +140,14 @@ LIMITS = {
         chats(period=15),
         lambda value: {"n": 1},
         lambda batch: {"n": [len(messages) for messages in batch["messages"]]},
+        {"dead_letter_on": InvalidRecord},
         remedy_settings={"schema": Chat},
     ),
     "rare type in an unread field": Limit(
         [{"text": "abc", "user": "u" if at == 9 else at} for at in range(20)],
         lambda value: {"n": 3},
         lambda batch: {"n": [len(text) for text in batch["text"]]},
+        {"dead_letter_on": InvalidRecord},
         remedy_settings={"schema": Titled},
     ),
     "mixed field": Limit(
