@@ -78,6 +78,7 @@ class FailurePolicy:
         """Whether the worker must be replaced before its next call."""
 
         self._random = random
+        self._reads_queue = config.order != "partition"
         # With at-most-once, a worker that gave up would lose its records. Their retries are limited anyway.
         self._has_end = work.until_end and config.semantics != "at-most-once"
         self._calls: dict[CallId, FailingCall] = {}
@@ -175,7 +176,8 @@ class FailurePolicy:
             # The replacement begins when a call is due. If a long call holds it up, the backoff goes on.
             is_newly_broken = self.is_broken and not was_broken
             call.due_at = now if is_newly_broken else min(random_due_at, *limits, math.inf)
-        if retry_signal(error) is not None:
+        # In a queue, a record that asks again and again must not keep all others from their first call.
+        if retry_signal(error) is not None and (call.since == now or not self._reads_queue):
             self.paused_until = max(self.paused_until, call.due_at)
 
     def retry_when_due(self, item: Item[Any], call: FailingCall) -> None:

@@ -16,7 +16,7 @@ import raftlog
 from raftlog import RetryLater
 from raftlog.client.work.failure_rule import FailureRule
 from raftlog.errors import AlreadyCommitted, InvalidRecord, ProcessingFailed, TimeLimitExceeded
-from tests.processing.failures.failures_kit import FAILURES, MODES, Pipeline, cases
+from tests.processing.failures.failures_kit import FAILURES, MODES, Pipeline, World, cases
 
 
 @pytest.mark.slow
@@ -354,3 +354,21 @@ def test_a_deserializers_outage_is_no_invalid_record(mode):
 )
 def test_the_advised_argument_uses_the_public_name_of_a_class(error, name):
     assert FailureRule().skip_argument(error) == f"dead_letter_on={name}"
+
+
+@pytest.mark.parametrize("order", ["none", "key"])
+def test_a_record_that_always_asks_for_a_delay_does_not_starve_a_queue(order):
+    def serve(record):
+        if record.key == b"2":
+            raise RetryLater(20)
+        return b"served"
+
+    async def work():
+        async with world.log("worker") as log:
+            await log.process("in", "out", "g", serve, order=order).wait()
+
+    with World() as world:
+        world.numbers(range(20))
+        world.loop.run_as("worker", work())
+        world.loop.run_for(65)
+        assert world.keys() == [n for n in range(20) if n != 2]
