@@ -72,6 +72,8 @@ class Calls:
         self.is_winding_down = False
         self.may_begin: Callable[[], bool] = lambda: True
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
+        self.hand_back: Callable[[Item[Any]], bool] = lambda _: False
+        """Called for an item whose retry is due. True means that the source has left it to other workers."""
         self.after_joining: AfterJoining | None = None
         """The check that the source's consumer makes whenever it has joined the group."""
         self.sampler: Sampler | None = None
@@ -107,7 +109,8 @@ class Calls:
     def is_waiting(self) -> bool:
         """Whether a call has been failing for some time."""
         oldest = self.policy.oldest_failing()
-        return oldest is not None and asyncio.get_running_loop().time() - oldest.since >= WAITING_AFTER_S
+        now = asyncio.get_running_loop().time()
+        return oldest is not None and now - self.policy.failing_since(oldest) >= WAITING_AFTER_S
 
     def update_status(self, now: float) -> bool:
         """Tell the report if a call is stuck or the worker is waiting, and return whether either is so.
@@ -121,9 +124,10 @@ class Calls:
             self.report.note_stuck(records[0], len(records), since, now)
             return True
 
+        self.policy.forget_handed_back(now)
         oldest = self.policy.oldest_failing()
         if oldest is not None and self.is_waiting:
-            self.report.note_waiting(oldest, oldest.since, now)
+            self.report.note_waiting(oldest, self.policy.failing_since(oldest), now)
             return True
 
         mirror_down_since = self.report.mirror_failing_since
@@ -159,7 +163,7 @@ class Calls:
 
     def _abandoned_threads(self) -> int:
         # The caller is one of the running calls, and has no thread any longer unless it was abandoned.
-        return self.caller.busy_threads - (len(self.running) - 1)
+        return self.caller.busy_threads - max(len(self.running) - 1, 0)
 
     def wind_down(self) -> None:
         """Prepare to stop. Drop calls that have not started, unless no other worker would make them."""
@@ -264,6 +268,8 @@ class Calls:
                 break
 
             retried = policy.take_retry(now)
+            if retried is not None and self.hand_back(retried):
+                continue
             items = queue.take(self.permits(now)) if retried is None else [retried]
             if rate is not None:
                 rate.spend(len(items), now)

@@ -14,7 +14,13 @@ from random import Random
 from typing import Any, Final, NamedTuple
 
 from raftlog.client.work.failure_rule import FailureRule, is_attempt
-from raftlog.client.work.failure_streak import DeadLetterLimit, FailureStreak, StreakHistory
+from raftlog.client.work.failure_streak import (
+    NEW_CALL_PAUSE_MAX_S,
+    REPLACE_S,
+    DeadLetterLimit,
+    FailureStreak,
+    StreakHistory,
+)
 from raftlog.client.work.retry_later import retry_after_s
 from raftlog.client.work.runner import retry_signal
 from raftlog.client.work.work import Work
@@ -25,6 +31,8 @@ from raftlog.util.backoff import backoff_s
 
 _REMEMBERED_CALLS_MAX: Final = 20_000
 """The attempts of this many calls are remembered. Another worker may have finished the oldest of them."""
+_RETURN_S: Final = NEW_CALL_PAUSE_MAX_S + 5.0
+"""A task that a worker has handed back returns within this time, unless another worker has taken it."""
 
 
 @dataclass(slots=True)
@@ -89,6 +97,8 @@ class FailurePolicy:
         self._retry_numbers = count()
         self._pausing_call: FailingCall | None = None
         """The call that has paused the worker, if its record has gone back to the queue or the source."""
+        self._handed_back: FailingCall | None = None
+        """The latest call whose task was left to other workers, for as long as the task may return."""
         self._is_output_rejected = False
         """Whether the producer has rejected an output since the last commit. Calls then prove nothing."""
 
@@ -123,7 +133,30 @@ class FailurePolicy:
 
     def oldest_failing(self) -> FailingCall | None:
         """Return the call for which the worker has waited longest, or None if it waits for none."""
-        return next(iter(self.failing.values()), self._pausing_call)
+        return next(iter(self.failing.values()), self._pausing_call or self._handed_back)
+
+    def failing_since(self, call: FailingCall) -> float:
+        """Return since when this call, or all calls, have been failing."""
+        return min(call.since, self.streak.began_at or math.inf)
+
+    def hand_back(self, item: Item[Any], now: float) -> bool:
+        """Give up a task whose retry is due if another worker may do better, and return whether it is so.
+
+        With ``retries``, the task stays, because only this worker knows its attempts.
+        """
+        began_at = self.streak.began_at
+        if self.rule.retries is not None or began_at is None or now - began_at < REPLACE_S:
+            return False
+        self._handed_back = self.failing.pop(item)
+        self._handed_back.due_at = now
+        return True
+
+    def forget_handed_back(self, now: float) -> None:
+        """Stop waiting for a task that another worker must have taken."""
+        if self._handed_back is not None and now > self._handed_back.due_at + _RETURN_S:
+            self._handed_back = None
+            if self.oldest_failing() is None:
+                self.streak.note_rest(now)
 
     # -- outcomes --------------------------------------------------------------------------------------------
 
@@ -134,7 +167,7 @@ class FailurePolicy:
                 self.failing.pop(item, None)
         if not self._is_output_rejected:
             self.streak.note_success()
-            self._pausing_call = self.overdue = None
+            self._pausing_call = self._handed_back = self.overdue = None
             self.is_broken = False
 
     def count_failure(self, item: Item[Any], error: BaseException, now: float) -> FailingCall:
@@ -210,7 +243,7 @@ class FailurePolicy:
         for item in items:
             self.failing.pop(item, None)
         self.streak.note_dead_letter(now)
-        self._pausing_call = self.overdue = None
+        self._pausing_call = self._handed_back = self.overdue = None
 
     def note_committed(self, items: Iterable[Item[Any]]) -> None:
         """Forget the attempts of records that are finished."""

@@ -89,6 +89,7 @@ class TaskSource:
         room = None if self._calls.is_sequential else 1
         self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
         self._calls.running.check_s = STUCK_CHECK_INTERVAL_S
+        self._calls.hand_back = self._hand_back
 
         if work.until_end:
             topic = await self._cluster.current_topic(work.source[0], timeout=LOOKUP_TIMEOUT_S)
@@ -150,6 +151,20 @@ class TaskSource:
         # Hold enough tasks for the running calls and for the next ones.
         tasks_per_round = (config.batch_size or 1) * config.threads
         return min(config.batch_records, 2 * tasks_per_round) - len(active)
+
+    def _hand_back(self, item: Item[Any]) -> bool:
+        """Release a failing task instead of retrying it, if this worker itself may be broken."""
+        task = item.record
+        # A retried dead letter is no task.
+        if not (
+            isinstance(task, Task) and self._calls.policy.hand_back(item, asyncio.get_running_loop().time())
+        ):
+            return False
+        item.is_discarded = True
+        if not task.is_lost:
+            task.release()
+        self._calls.changed.set()
+        return True
 
     def _active_items(self) -> list[Item[Task]]:
         """Return the pending tasks that are not failing."""

@@ -10,7 +10,7 @@ import pytest
 
 from raftlog import RetryLater, State
 from raftlog.errors import InvalidRecord, ProcessingFailed
-from tests.processing.failures.failures_kit import run_pool
+from tests.processing.failures.failures_kit import World, run_pool
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 WAYS = ["process", "state", "pool", "queue"]
@@ -172,3 +172,23 @@ def test_a_record_keeps_its_backoff_while_a_long_call_holds_up_the_replacement(w
         world.loop.run_as("worker", work())
         world.loop.run_for(160)
         assert 5 < len(calls) < 40
+
+
+@pytest.mark.parametrize("order", ["none", "key"])
+def test_a_broken_worker_leaves_its_tasks_to_a_healthy_one(order):
+    def broken(_record):
+        raise OSError("no GPU")
+
+    async def work(node, function, **settings):
+        async with world.log(node) as log:
+            await log.process("in", "out", "g", function, order=order, **settings).wait()
+
+    with World() as world:
+        world.write((b"%d" % (n % 6), b"%d" % n, world.loop.wall_ms()) for n in range(60))
+        world.loop.run_as("broken", work("broken", broken))
+        world.loop.run_for(5)
+        world.run(work("healthy", lambda record: record.value, until="end"), "healthy", seconds=600)
+        written = [int(value) for value in world.values()]
+        assert sorted(written) == list(range(60))
+        if order == "key":
+            assert sorted(written, key=lambda n: n % 6) == sorted(range(60), key=lambda n: n % 6)
