@@ -191,7 +191,8 @@ class WorkerFailures:
             self._last_failed_at = now
             self.needs_success_reports = True
             self._check_overdue(task, error, now)
-            was_broken, self.is_broken = self.is_broken, self.is_replaceable and now >= streak.replace_at
+            was_broken = self.is_broken
+            self.is_broken = self.is_replaceable and now >= streak.replace_at
 
             delay_s = requested_s
             if delay_s is None:

@@ -51,7 +51,7 @@ class FailureHandler(Protocol):
         """Make a record a dead letter if its error needs no pause, and return whether it has become one."""
 
     def may_continue_after(self, dead_letter: Item[Record], *, has_progressed: bool) -> bool:
-        """Count a dead letter, and return whether the step may go on.
+        """Count a dead letter, and return whether the step may continue.
 
         Args:
             has_progressed: whether a record or a timer has been processed since the previous dead letter.

@@ -198,7 +198,8 @@ class FailurePolicy:
         replace_at = streak.replace_at if self.is_replaceable else math.inf
         if now >= give_up_at:
             self.overdue = call
-        was_broken, self.is_broken = self.is_broken, now >= replace_at
+        was_broken = self.is_broken
+        self.is_broken = now >= replace_at
 
         if requested_s is not None:
             call.due_at = now + requested_s
@@ -206,7 +207,7 @@ class FailurePolicy:
             # A random delay ends at the next limit, so that the call which decides about it is made on time.
             random_due_at = now + backoff_s(call.attempts, self.rule.first_delay_s, self._random)
             limits = [limit for limit in (give_up_at, replace_at) if limit > now]
-            # The replacement begins when a call is due. If a long call holds it up, the backoff goes on.
+            # The replacement begins when a call is due. If a long call holds it up, the backoff continues.
             is_newly_broken = self.is_broken and not was_broken
             call.due_at = now if is_newly_broken else min(random_due_at, *limits, math.inf)
         # In a queue, a record that asks again and again must not keep all others from their first call.
