@@ -90,14 +90,15 @@ def test_naming_a_missing_topic_needs_the_permission_to_create_it(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("settings", "topic"), [({"dead_letters": PAYROLL}, DEAD), ({"results": "none"}, RESULTS)]
+    ("name", "value", "default", "topic"),
+    [("dead_letters", PAYROLL, None, DEAD), ("results", "none", "keep", RESULTS)],
 )
-def test_returning_to_a_default_topic_needs_the_permission_for_it(world, settings, topic):
+def test_returning_to_a_default_topic_needs_the_permission_for_it(world, name, value, default, topic):
     world.create(topic)
-    take(world, "admin", **settings)
-    assert missing_permission(world, retries=1) == ("WRITE", topic)
+    take(world, "admin", **{name: value})
+    assert missing_permission(world, retries=1, **{name: default}) == ("WRITE", topic)
     permit(world, (WRITE, topic))
-    take(world, "ann", retries=1)
+    take(world, "ann", retries=1, **{name: default})
     assert stored(world).values() == replace(DEFAULTS, retries=1).values()
 
 
@@ -109,7 +110,7 @@ def test_a_worker_that_keeps_the_stored_topic_needs_no_permission_for_it(world, 
     world.put(b"x")
     assert len(world.use(lambda log: take_all(log.queue(TOPIC, **settings)), "ann")) == 1
     assert stored(world, 1) == stored(world, 0)
-    assert (stored(world).dead_letters, stored(world).retries) == (PAYROLL, settings.get("retries", 3))
+    assert (stored(world).dead_letters, stored(world).retries) == (PAYROLL, settings.get("retries"))
 
 
 def test_the_first_worker_needs_no_permission_for_the_default_topics(world):

@@ -47,6 +47,9 @@ def write(log: raftlog.Log, manifest: Manifest) -> None:
 
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
+    # Earlier releases import this module to write their fixtures, and may lack this class.
+    from raftlog.actors.deployment_client import SupervisorClient
+
     deployments = raftlog.deployments(CLUSTER)
     assert deployments.keys() == VERSIONS.keys()
     for name, numbers in VERSIONS.items():
@@ -55,9 +58,11 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
         assert [(each.number, each.outcome, each.program.command) for each in status.versions] == [
             (number, "succeeded", COMMAND) for number in numbers
         ]
+    # The upgrade from 1.x holds each deployment, because its stored code may use what has been removed.
+    if manifest.level <= 12:
+        assert {each.describe().state for each in deployments.values()} == {"held"}
+        assert SupervisorClient(CLUSTER).resume_held() == sorted(VERSIONS)
     assert deployments["paused"].describe().state == "paused"
-    # The upgrade from 1.x holds a deployment, because its stored code may use what has been removed.
-    assert manifest.level > 12 or deployments["running"].describe().state == "held"
 
     send(log, "lines", b"second")
     for deployment in deployments.values():
