@@ -22,9 +22,10 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.consumer.open_records import OpenRecords
 from raftlog.errors import CorruptBatch, CorruptFrame
-from raftlog.record.batch import BatchHeader
+from raftlog.record.batch import COMPRESSION_MASK, BatchHeader
+from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import is_aborted
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameHeader, FrameKind, iter_frames
+from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameHeader, FrameKind, iter_frames
 from raftlog.record.types import TopicPartition
 
 _LENGTH_KIND_TERM: Final = struct.Struct(">I8xBxQ")
@@ -155,6 +156,7 @@ class AssignedPartition:
         "current_chunk",
         "cursor",
         "decoded",
+        "decoded_bytes",
         "first_offset",
         "has_committed",
         "latest_commit",
@@ -179,6 +181,8 @@ class AssignedPartition:
         self.name = TopicPartition(view.topic, view.index)
         self.stop_offset: int | None = None
         """If set, records at or after this offset are not returned."""
+        self.decoded_bytes = 0
+        """The size of all batches that have been decoded so far, after decompression."""
         self.paused = False
         self.awaits_on_assigned = False
         """True if the group has assigned the partition, but ``on_assigned`` has not been called for it
@@ -415,6 +419,7 @@ class AssignedPartition:
                     joined = join(header, chunk[frame_start:], aborted, self.name)
                     if joined:
                         decoded, self._batches, rest = joined
+                        self.decoded_bytes += _size_of(decoded)
                         self._set_decoded(decoded, header.base_offset, frame.term)
                         self.current_chunk = rest, aborted, iter_frames(rest)
                         return True
@@ -450,10 +455,21 @@ class AssignedPartition:
         self._batches = ()
 
     def _decode_batch(self, decode: Decoder, batch: memoryview, header: BatchHeader) -> Sequence[Any]:
+        """Decode one batch, and add its size to ``decoded_bytes``."""
+        is_compressed = header.attributes & COMPRESSION_MASK != 0
+        buffer: Buffer = batch
         try:
-            return decode(batch, self.name.topic, self.name.partition, check=False)
+            # Decompressing here gives the size without a loop over the records. The decoder for columns
+            # decompresses by itself, because that saves it a copy.
+            if is_compressed and decode is decode_batch:
+                buffer = uncompressed(batch, header)
+                is_compressed = False
+            decoded = decode(buffer, self.name.topic, self.name.partition, check=False)
         except CorruptBatch as error:
             raise unreadable(self.name, header, error) from error
+
+        self.decoded_bytes += _size_of(decoded) if is_compressed else len(buffer)
+        return decoded
 
     def _set_decoded(
         self, decoded: Sequence[Any], first: int, term: int, offsets: Sequence[int] | None = None
@@ -478,6 +494,21 @@ class AssignedPartition:
         # These four fields together are the position, so an interrupt must not come between them.
         self.decoded, self.first_offset, self.cursor, self._offsets = decoded, first, 0, offsets
         self._counted_until_index = 0
+
+
+def _size_of(decoded: Sequence[Any]) -> int:
+    """Return about how many bytes a batch's records hold, which may be a list or Arrow columns."""
+    if not isinstance(decoded, list):
+        columns: Any = decoded
+        total: int = columns.get_total_buffer_size()
+        return total
+
+    size = 0
+    for record in decoded:
+        size += len(record.key or b"") + len(record.value or b"")
+        for name, value in record.headers:
+            size += len(name) + len(value or b"")
+    return size
 
 
 def offsets_of(decoded: Sequence[Any]) -> list[int]:

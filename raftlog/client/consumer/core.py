@@ -293,7 +293,7 @@ class ConsumerCore:
         self, records_max: int, decode: Decoder, hand_out: HandOut, join: Joiner | None = None
     ) -> None:
         """Pass up to ``records_max`` buffered records to ``hand_out``, until that returns False. Visit each
-        partition at most once.
+        partition at most once, and decode no further batch after ``prefetch_bytes`` of decompressed records.
         """
         assignment = self.assignment
         if assignment.closed:
@@ -306,22 +306,25 @@ class ConsumerCore:
         assignment.enqueue_updated_partitions()
 
         records_left = records_max
+        bytes_left = self.config.prefetch_bytes
         for _ in range(len(assignment.round_robin)):
             if assignment.closed:  # a signal handler may have closed the consumer
                 raise Closed("the consumer is closed")
             partition = assignment.next_ready_partition()
             if partition is None:
                 return
-            while records_left > 0:
+            while records_left > 0 and bytes_left > 0:
+                decoded_bytes_before = partition.decoded_bytes
                 # Once records were taken, an error has to wait for the next call, or they would be lost.
                 available = assignment.fill(partition, decode, join, defer_error=records_left < records_max)
                 if not available:
                     break
                 count = min(available, records_left)
                 records_left -= count
+                bytes_left -= partition.decoded_bytes - decoded_bytes_before
                 if not hand_out(partition, partition.cursor + count):
                     return
-            if records_left <= 0:
+            if records_left <= 0 or bytes_left <= 0:
                 return
 
     def _hand_out(self, taken: list[Record], partition: AssignedPartition, end: int) -> bool:

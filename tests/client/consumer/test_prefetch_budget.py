@@ -132,3 +132,39 @@ def test_paused_partitions_that_fill_the_limit_do_not_slow_another_one_to_the_mi
 
         consume(world, work)
         assert sum(partition == 0 for partition, _ in asked) < 20
+
+
+def sizes_of_polls(*, value_bytes, count, as_arrow):
+    """Write zeros, which lz4 shrinks several hundred times, and return how many records each poll returns."""
+
+    async def run():
+        async with aio.Log(world.cluster.bootstrap, lambda _: world.cluster.client("client")) as log:
+            async with log.producer(compression="lz4") as producer:
+                for _ in range(count):
+                    await producer.send(TOPIC, bytes(value_bytes))
+
+            sizes = []
+            async with log.consumer(TOPIC, prefetch_bytes=FETCH) as consumer:
+                await consumer.position((TOPIC, 0))
+                await asyncio.sleep(5)
+                while sum(sizes) < count:
+                    sizes.append(len(await (consumer.poll_arrow(5) if as_arrow else consumer.poll(5))))
+                    assert sizes[-1] > 0
+            return sizes
+
+    with wide_world(1) as world:
+        return world.cluster.run(run(), node="client", seconds=3600.0)
+
+
+@pytest.mark.parametrize("as_arrow", [False, True])
+@pytest.mark.parametrize("value_bytes", [2 << 20, 300_000, pytest.param(8000, marks=pytest.mark.slow)])
+def test_a_poll_stops_decompressing_at_prefetch_bytes(value_bytes, as_arrow):
+    count = (12 << 20) // value_bytes
+    sizes = sizes_of_polls(value_bytes=value_bytes, count=count, as_arrow=as_arrow)
+    assert sum(sizes) == count
+    assert max(sizes) * value_bytes < 4 * FETCH
+
+
+@pytest.mark.parametrize("as_arrow", [False, True])
+def test_one_poll_returns_all_records_that_fit_prefetch_bytes(as_arrow):
+    assert sizes_of_polls(value_bytes=2000, count=400, as_arrow=as_arrow) == [400]
