@@ -6,11 +6,13 @@ goals, in order of priority. Each goal only chooses among the plans that satisfy
 1. Every partition has its replication factor, and avoids lost or draining brokers if possible.
 2. The replicas of a partition are on different nodes, and are spread over zones.
 3. The replica counts of any two brokers differ by at most one.
-4. Brokers hold about the same number of bytes. Partitions are swapped to close large gaps.
+4. Brokers hold about the same number of bytes, counting each partition at its recent peak. Partitions are
+   swapped to close large gaps.
 5. The preferred leader counts of any two brokers differ by at most one.
 
 No goal may fill a disk. A broker receives a replica only if it has room, and a broker that is nearly full
-gives replicas away, as far as goal 2 allows (``room.py``).
+gives replicas away, as far as goal 2 allows (``room.py``). So does a broker that could then replace a lost
+replica.
 
 The plan moves as little as possible: a balanced assignment does not change, and between two unequal brokers
 only the difference moves. Balance is measured by sums of squares, as in the goals of Cruise Control for
@@ -28,7 +30,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
-from math import inf
+from math import ceil, inf
 from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.controller.room import BALANCE_USAGE_MAX, NEARLY_FULL_USAGE, REPAIR_USAGE_MAX, Room
@@ -91,6 +93,8 @@ class PartitionAssignment:
     """The partition's target replication factor."""
     size: int = 0
     """The size of one replica in bytes."""
+    peak_size: int = 0
+    """The largest size that the partition has had recently, or 0 if it is unknown (``peak_sizes.py``)."""
 
 
 class Reason(Enum):
@@ -189,7 +193,10 @@ class Planner:
         """The partitions planned for each broker, as an ordered set of indexes into
         ``_current_assignments``.
         """
+        self._peaks = [max(partition.size, partition.peak_size) for partition in current]
+        """The bytes with which each partition counts for balance. Room is judged by the present sizes."""
         self._bytes: Counter[int] = Counter()
+        """The sum of the peaks of each broker's planned partitions."""
         self._planned_copy_bytes = dict.fromkeys(self._brokers, 0)
         """The bytes that the plan copies to each broker. The replicas that it removes are not subtracted,
         because those moves may come last.
@@ -231,7 +238,7 @@ class Planner:
             for broker_id in replicas:
                 self._partitions_on[broker_id][number] = None
                 self._replicas_by_topic.add(broker_id, number)
-                self._bytes[broker_id] += size
+                self._bytes[broker_id] += self._peaks[number]
                 self._smallest_size[broker_id] = min(size, self._smallest_size[broker_id])
             if replicas:
                 self._partitions_led_by[replicas[0]][number] = None
@@ -319,18 +326,53 @@ class Planner:
 
     def shortage(self) -> tuple[int, int]:
         """Return how many partitions await room to replace a lost replica, and how many await room in all."""
+        return len(self._degraded()), len(self.awaiting_room)
+
+    def _degraded(self) -> list[int]:
+        """Return the partitions that await room to replace a lost replica."""
         lost = {broker.id for broker in self._brokers.values() if broker.state is BrokerState.LOST}
-        degraded = sum(not lost.isdisjoint(self._planned_replicas[number]) for number in self.awaiting_room)
-        return degraded, len(self.awaiting_room)
+        return [
+            number for number in self.awaiting_room if not lost.isdisjoint(self._planned_replicas[number])
+        ]
 
     def relieve(self) -> None:
         """Move replicas from nearly full brokers to those with plenty of room."""
         for broker in self._alive_brokers:
             if broker.room.excess:
-                self._shed(broker)
+                self._shed(broker, broker.room.excess)
 
-    def _shed(self, broker: BrokerSummary) -> None:
-        """Move the broker's excess bytes away, as far as other brokers in suitable zones have room."""
+    def make_room(self) -> None:
+        """Move replicas off one broker, if that makes enough room there to replace a lost replica.
+
+        A later plan makes the repair, once the room is free. No room is made for drains, because the replicas
+        would then move back and forth for ever.
+        """
+        degraded = self._degraded()
+        for broker in self._alive_brokers:
+            sizes = [
+                self._current_assignments[number].size
+                for number in degraded
+                if broker.id not in self._planned_replicas[number]
+            ]
+            spare_bytes = self._spare_bytes(broker.id, REPAIR_USAGE_MAX)
+            if not sizes or min(sizes) <= spare_bytes:
+                continue
+
+            needed = ceil(min(sizes) - spare_bytes) - broker.room.leaving
+            moved, missing = self._shed(broker, needed)
+            if missing <= 0:
+                return
+            # A part of the room would help no repair, and the next plan could move the replicas back.
+            for number, new in moved.items():
+                self._replace_broker(number, new, broker.id, Reason.SPACE)
+                del self._reasons[number]
+
+    def _shed(self, broker: BrokerSummary, size: int) -> tuple[dict[int, int], int]:
+        """Move ``size`` bytes off the broker, as far as other brokers in suitable zones have room.
+
+        Returns:
+            The new broker of each moved partition, and the bytes that could not be moved.
+        """
         partitions = self._current_assignments
         held = self._partitions_on[broker.id]
         # The plan may already remove replicas from the broker, for example for a lower replication factor.
@@ -339,7 +381,7 @@ class Planner:
             for number, current in enumerate(partitions)
             if broker.id in current.brokers and number not in held
         )
-        excess = broker.room.excess - already_removed
+        excess = size - already_removed
         spare_bytes = max(self._spare_bytes(other.id, BALANCE_USAGE_MAX) for other in self._alive_brokers)
         movable = [
             number
@@ -347,13 +389,16 @@ class Planner:
             if 0 < partitions[number].size <= spare_bytes and number not in self._reasons
         ]
 
+        moved = {}
         for number in sorted(movable, key=lambda number: abs(partitions[number].size - excess)):
             if excess <= 0:
-                return
+                break
             new = self._choose_broker(number, broker.id)
             if new is not None and self._keeps_spread(number, broker.id, new):
                 self._replace_broker(number, broker.id, new, Reason.SPACE)
                 excess -= partitions[number].size
+                moved[number] = new
+        return moved, excess
 
     def _keeps_spread(self, number: int, old: int, new: int) -> bool:
         """Return whether the partition stays as well spread over nodes and zones if this replica moves."""
@@ -620,33 +665,30 @@ class Planner:
             planned[planned.index(old)] = new
 
         if old is not None:
-            self._update_load(old, number, -size)
+            self._update_load(old, number, -1)
         if new is not None:
-            self._update_load(new, number, size)
+            self._update_load(new, number, 1)
             self._smallest_size[new] = min(size, self._smallest_size[new])
 
         self._update_leader(number, old_leader)
         # If the plan changes a partition several times, the first reason is kept.
         self._reasons.setdefault(number, reason)
 
-    def _update_load(self, broker_id: int, number: int, size: int) -> None:
-        """Add the partition to the broker's load, or remove it if the broker already has it.
-
-        ``size`` is the change in bytes, which is negative for a removal.
-        """
+    def _update_load(self, broker_id: int, number: int, sign: int) -> None:
+        """Add the partition to the broker's load if ``sign`` is 1, or remove it if ``sign`` is -1."""
         is_ranked = self._brokers[broker_id].state is BrokerState.ALIVE
         if is_ranked:
             del self._sorted_broker_loads[bisect_left(self._sorted_broker_loads, self._load_of(broker_id))]
 
-        if number in self._partitions_on[broker_id]:
+        if sign < 0:
             del self._partitions_on[broker_id][number]
             self._replicas_by_topic.remove(broker_id, number)
         else:
             self._partitions_on[broker_id][number] = None
             self._replicas_by_topic.add(broker_id, number)
-        self._bytes[broker_id] += size
+        self._bytes[broker_id] += sign * self._peaks[number]
         if broker_id not in self._current_assignments[number].brokers:
-            self._planned_copy_bytes[broker_id] += size
+            self._planned_copy_bytes[broker_id] += sign * self._current_assignments[number].size
 
         if is_ranked:
             insort(self._sorted_broker_loads, self._load_of(broker_id))
@@ -768,8 +810,7 @@ class Planner:
         def leaders_then_bytes(number: int) -> tuple[bool, int]:
             moves_leader = self._planned_replicas[number][0] == source.id
             should_move_leader = self._leaders_by_topic.surplus(source.id, target.id, number) >= 2
-            size = self._current_assignments[number].size
-            return moves_leader != should_move_leader, abs(size - wanted_bytes)
+            return moves_leader != should_move_leader, abs(self._peaks[number] - wanted_bytes)
 
         candidates = self._replicas_by_topic.candidates(source.id, target.id, can_move, _CANDIDATES_MAX)
         return min(candidates, key=leaders_then_bytes, default=None)
@@ -826,7 +867,6 @@ class Planner:
 
         ``difference`` is how many more bytes ``source`` holds. The swap must reduce it by at least a quarter.
         """
-        partitions = self._current_assignments
         large, small = self._swap_candidates(source, target, difference)
 
         best_pair = None
@@ -836,7 +876,7 @@ class Planner:
                 continue
             for small_one in small:
                 # The source loses what the target gains, so the gap changes by twice the difference in size.
-                remaining = abs(difference - 2 * (partitions[large_one].size - partitions[small_one].size))
+                remaining = abs(difference - 2 * (self._peaks[large_one] - self._peaks[small_one]))
                 is_better = remaining <= difference * 3 // 4 and remaining < least_remaining
                 if is_better and self._can_move(small_one, target, source):
                     best_pair = large_one, small_one
@@ -853,21 +893,20 @@ class Planner:
         self, source: BrokerSummary, target: BrokerSummary, difference: int
     ) -> tuple[list[int], list[int]]:
         """Return the largest partitions that are only on ``source``, and the smallest only on ``target``."""
-        partitions = self._current_assignments
         large = [
             number
             for number in self._partitions_on[source.id]
             # A swap narrows the gap by at most twice the larger partition, so smaller ones cannot gain a
             # quarter.
-            if number not in self._partitions_on[target.id] and partitions[number].size >= difference // 8
+            if number not in self._partitions_on[target.id] and self._peaks[number] >= difference // 8
         ]
         small = [
             number
             for number in self._partitions_on[target.id]
             if number not in self._partitions_on[source.id]
         ]
-        large = sorted(large, key=lambda number: -partitions[number].size)[:_CANDIDATES_MAX]
-        small = sorted(small, key=lambda number: partitions[number].size)[:_CANDIDATES_MAX]
+        large = sorted(large, key=lambda number: -self._peaks[number])[:_CANDIDATES_MAX]
+        small = sorted(small, key=self._peaks.__getitem__)[:_CANDIDATES_MAX]
         return large, small
 
     # -- leaders ---------------------------------------------------------------------------------------------
@@ -983,11 +1022,16 @@ def make_plan(
         planner = min(_repair_in_scarce_room(current, brokers), planner, key=Planner.shortage)
     planner.spread()
     planner.relieve()
-    if balance:
+    degraded_count, _ = planner.shortage()
+    if degraded_count:
+        # The replicas are not balanced meanwhile, because that would fill the room which the repairs need.
+        planner.make_room()
+    elif balance:
         # A change made by one step may enable another step. The loop terminates, because no step undoes the
         # result of a step with a higher priority.
         while any([planner.balance_replicas(), planner.balance_bytes(), planner.spread()]):
             pass
+    if balance:
         planner.balance_leaders()
 
     awaiting_room = {current[number]: size for number, size in planner.awaiting_room.items()}

@@ -295,6 +295,7 @@ class Controller:
         # broker, because it must not get new replicas.
         running = poll.responding | (poll.heard - processes.gone)
         now_ms = self._now_ms()
+        observer.tracker.forget_old_peaks(now_ms)
 
         stopping = {
             broker_id for node in processes.nodes.values() if node.is_stopping for broker_id in node.disks
@@ -316,6 +317,7 @@ class Controller:
             size=self._intended_broker_count,
             restarting=restarting,
             disk_usage=self._disk_watch.update(poll.image.brokers, observer.loads, now_ms),
+            peak_sizes=observer.tracker.peak_sizes,
         )
 
     def _find_away_brokers(

@@ -43,6 +43,7 @@ from raftlog.controller.balance import (
     Reason,
     make_plan,
 )
+from raftlog.controller.peak_sizes import PeakSizes
 from raftlog.controller.room import DiskUsage, MoveInFlight, Room, find_overflowing, find_room
 from raftlog.controller.sizing import (
     Load,
@@ -151,6 +152,8 @@ class ObservedCluster:
     """Brokers that are marked as draining only because their node restarts. They keep their replicas."""
     disk_usage: Mapping[int, DiskUsage] = field(default_factory=dict)
     """The last known state of each broker's disk, by broker id. A broker that is not listed has no limit."""
+    peak_sizes: PeakSizes = field(default_factory=PeakSizes, compare=False)
+    """The largest size that each partition has had recently."""
 
 
 class Work(NamedTuple):
@@ -726,9 +729,8 @@ def current_assignments(
             if leader_report is None and BrokerState.LOST in map(states.get, brokers):
                 continue
             size = 0 if leader_report is None else leader_report.bytes
-            assignments.append(
-                PartitionAssignment(topic.topic_id, index, brokers=brokers, factor=factor, size=size)
-            )
+            peak_size = observed.peak_sizes.get((topic.topic_id, index))
+            assignments.append(PartitionAssignment(topic.topic_id, index, brokers, factor, size, peak_size))
     return assignments
 
 

@@ -70,6 +70,8 @@ class Room:
     """
     excess: int = 0
     """The bytes that the broker should give away."""
+    leaving: int = 0
+    """The part of ``expected`` that the moves in flight will remove."""
 
     def fits(self, size: int, usage_max: float) -> bool:
         """Return whether the broker stays within ``usage_max`` if it receives ``size`` more bytes."""
@@ -130,6 +132,7 @@ def find_room(disks: Mapping[int, DiskUsage], moves: Iterable[MoveInFlight]) -> 
             capacity=disk.capacity,
             expected=disk.held + yet_to_arrive,
             excess=max(0, excess) if disk.must_shed else 0,
+            leaving=leaving[broker_id],
         )
     return rooms
 

@@ -14,6 +14,7 @@ from dataclasses import replace
 from typing import Final, TypeAlias
 
 from raftlog.controller.balance import BrokerState, Move
+from raftlog.controller.peak_sizes import PeakSizes
 from raftlog.controller.reconcile import Work, is_converged, leader_row
 from raftlog.controller.room import DiskUsage
 from raftlog.net.rpc_cluster import LedPartitionRow
@@ -44,6 +45,7 @@ class WorkTracker:
         replicas_by_broker: The number of replicas on each broker, by broker id, including replicas that are
             being removed.
         is_outdated: True if the metadata or the leaders have changed since the plan was computed.
+        peak_sizes: The largest size that each partition has had recently.
     """
 
     def __init__(self) -> None:
@@ -52,6 +54,7 @@ class WorkTracker:
         # or the leaders have changed since the plan was computed.
         self.replicas_by_broker: Counter[int] = Counter()
         self.is_outdated = True
+        self.peak_sizes: Final = PeakSizes()
         self._changes = TopicChanges()
         self._partitions: dict[_Key, Partition] = {}
         self._keys: dict[int, _Key] = {}
@@ -124,9 +127,17 @@ class WorkTracker:
                 self._sizes_changed |= is_same
                 reports = self._leader_reports_for_update(row.replica_id, is_significant=not is_same)
                 reports[row.replica_id] = row
+                if row.replica_id in self._keys:
+                    self.peak_sizes.record(self._keys[row.replica_id], row.bytes)
 
         for replica_id in before:
             self._leader_reports_for_update(replica_id, is_significant=True).pop(replica_id, None)
+
+    def forget_old_peaks(self, now_ms: int) -> None:
+        """Forget the peak sizes that are no longer recent. Call this in every reconcile pass."""
+        reports = self._leader_reports.values()
+        sizes = ((self._keys[row.replica_id], row.bytes) for row in reports if row.replica_id in self._keys)
+        self.peak_sizes.advance(now_ms, sizes)
 
     def record_disks(self, disks: Mapping[int, DiskUsage]) -> None:
         """Record the state of the brokers' disks. A change needs a new plan, because moves may await room."""

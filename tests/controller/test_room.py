@@ -67,6 +67,38 @@ def test_a_repair_fills_disks_to_95_percent_and_the_rest_awaits_room() -> None:
     assert not held_bytes(current)[3]
 
 
+def grown_by_small_disks():
+    """Return the partitions and the capacities of three large disks and two small ones, once balanced."""
+    capacities = [400, 400, 400, 100, 100]
+    sizes = [40] + [10] * 12
+    current = [PartitionAssignment(TOPIC, index, (0, 1, 2), 3, size) for index, size in enumerate(sizes)]
+    return settle(current, capacities)[0], capacities
+
+
+def test_replicas_move_to_make_room_for_a_repair() -> None:
+    current, capacities = grown_by_small_disks()
+    current, awaiting_room = settle(current, capacities, states={0: LOST})
+    assert not awaiting_room
+    assert not held_bytes(current)[0]
+
+
+def test_room_that_is_being_made_is_not_made_twice() -> None:
+    current = [PartitionAssignment(TOPIC, 0, (0, 1), 2, 10)]
+    current += [PartitionAssignment(TOPIC, index, (2,), 1, 10) for index in (1, 2)]
+    sites = sites_for(current, [99, 99, 25], states={0: LOST})
+    assert [move.reason for move in plan(current, sites, balance=False) if move.added] == [Reason.SPACE]
+
+    sites[2] = replace(sites[2], room=replace(sites[2].room, leaving=10))
+    assert not [move for move in plan(current, sites, balance=False) if move.added]
+
+
+def test_nothing_moves_if_the_room_would_not_suffice() -> None:
+    current = [PartitionAssignment(TOPIC, 0, (0, 1), 2, 30), PartitionAssignment(TOPIC, 1, (2,), 1, 10)]
+    settled, awaiting_room = settle(current, [99, 99, 25], states={0: LOST})
+    assert settled[1] == current[1]
+    assert list(awaiting_room.values()) == [30]
+
+
 def test_small_disks_receive_replicas_for_balance_only_up_to_80_percent() -> None:
     current, _ = settle(ring(48, 3, size=10), [5000] * 3 + [100] * 3)
     assert [held_bytes(current)[each] for each in (3, 4, 5)] == [80] * 3
