@@ -88,6 +88,10 @@ async def txn_offset_commit(session: Session, request: Any) -> Any:
         # Not every client retries CONCURRENT_TRANSACTIONS, so report it like a coordinator that is loading.
         is_concurrent = isinstance(error, ConcurrentTransactions)
         code = ErrorCode.coordinator_load_in_progress if is_concurrent else group_error(error)
+        # Kafka sends STALE_MEMBER_EPOCH only from version 6 on, and Java's producers before 4.4 treat it as
+        # fatal. After ILLEGAL_GENERATION, they can abort and continue.
+        if code == ErrorCode.stale_member_epoch:
+            return ErrorCode.illegal_generation
         # Not all clients of the oldest versions retry after COORDINATOR_LOAD_IN_PROGRESS.
         if code == ErrorCode.coordinator_load_in_progress and version < _LOAD_IN_PROGRESS_VERSION:
             return ErrorCode.coordinator_not_available

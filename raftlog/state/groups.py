@@ -104,7 +104,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     session_timeout_ms: int
     rebalance_timeout_ms: int
     epoch: int = 0
-    """The member epoch (KIP-848), which never decreases. Offset commits must carry this epoch.
+    """The member epoch (KIP-848), which never decreases. Offset commits are checked against it.
 
     The member epoch catches up with the group epoch once the member has given up its revoked partitions.
     """
@@ -117,6 +117,20 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     revoking: Assignment = {}
     target: Assignment = {}
     """The member's target assignment, computed for the current group epoch."""
+    held_since: dict[int, Assignment] = {}
+    """The partitions that the member received in an earlier epoch and still owns, by that epoch (KIP-1251).
+
+    The member's other partitions count as received in its current epoch.
+    """
+
+    def has_held_since(self, key: Key, epoch: int) -> bool:
+        """Return True if this member has owned the partition without a break since ``epoch``."""
+        topic_id, partition = key
+        if epoch >= self.epoch:
+            return epoch == self.epoch and self.holds(key)
+        return any(
+            since <= epoch and partition in held.get(topic_id, ()) for since, held in self.held_since.items()
+        )
 
     def holds(self, key: Key) -> bool:
         """Return True if this member owns the partition, which means that no other member may have it."""
@@ -150,6 +164,8 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
         for name in change.removed:
             members.pop(name, None)
         members.update({member.member_id: member for member in change.members})
+        for name in change.same_topics:
+            members[name] = msgspec.structs.replace(members[name], topics=self.members[name].topics)
         empty_since_ms = 0 if members else self.empty_since_ms or time_ms
         return Group(
             self.group_id,
@@ -273,8 +289,13 @@ class ChangeGroup(CommandStruct, frozen=True):
     """The group's new topics, or None if they are unchanged."""
     topics_version: int
     members: tuple[Member, ...]
-    """The complete new state of each added or changed member."""
+    """The new state of each added or changed member."""
     removed: tuple[str, ...] = ()
+    same_topics: tuple[str, ...] = ()
+    """The ids of the changed members that keep their subscriptions, and whose ``topics`` are left empty here.
+
+    A rebalance changes all members, and their subscriptions together may not fit into one log entry.
+    """
 
 
 class ChangeStaticMember(CommandStruct, frozen=True):
@@ -741,7 +762,7 @@ class GroupsState:
         """
         # A new group starts at the highest epoch of any deleted group, so that no epoch is reused.
         old_group = self.groups.get(change.group_id) or Group(change.group_id, self.epoch_floor)
-        _check_epochs_advance(old_group, change)
+        _check_change(old_group, change)
         classic = self.classic.get(change.group_id)
         if classic is not None and classic.members and classic_members is None:
             raise ApplyMismatch(
@@ -1010,12 +1031,20 @@ def _check_invariants_of_member(member: Member, group: Group) -> None:
         assert member.assigned == member.target, member
 
 
-def _check_epochs_advance(old_group: Group, change: ChangeGroup) -> None:
-    """Raise ApplyMismatch if a change lowers an epoch or revision, or puts a member ahead of its group."""
+def _check_change(old_group: Group, change: ChangeGroup) -> None:
+    """Raise ApplyMismatch if a change lowers an epoch or revision, puts a member ahead of its group, or
+    refers to a subscription that the group does not have.
+    """
     if change.epoch < old_group.epoch:
         raise ApplyMismatch(
             f"cannot apply a change with an older epoch: group {change.group_id!r} is at epoch "
             f"{old_group.epoch}, not {change.epoch}"
+        )
+
+    changed_ids = old_group.members.keys() & {member.member_id for member in change.members}
+    if not changed_ids.issuperset(change.same_topics):
+        raise ApplyMismatch(
+            f"cannot apply a change that keeps the subscription of an unknown member of {change.group_id!r}"
         )
 
     for member in change.members:

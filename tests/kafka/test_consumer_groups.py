@@ -181,3 +181,36 @@ def test_classic_group_is_not_found_by_consumer_group_requests(cluster: LocalClu
     answer = client.ask("consumer_group_heartbeat", 1, group_id=group, **values)
     assert answer.error_code.name == "group_id_not_found"
     client.close()
+
+
+def commit_code(member: ConsumerMember, epoch: int, *partitions: int) -> str:
+    rows = [{"partition_index": partition, "committed_offset": 0} for partition in partitions]
+    values = {"group_id": member.group, "member_id": member.member_id, "generation_id_or_member_epoch": epoch}
+    answer = member.client.ask("offset_commit", 9, topics=[{"name": TOPIC, "partitions": rows}], **values)
+    return answer.topics[0].partitions[0].error_code.name
+
+
+def test_an_older_epoch_commits_only_the_partitions_held_since_then(
+    cluster: LocalCluster, group: str
+) -> None:
+    one = ConsumerMember(cluster, group)
+    first_epoch = one.epoch
+    two = ConsumerMember(cluster, group)
+    one.beat()
+    kept = sorted(one.assigned)
+    moved = min({0, 1, 2, 3} - one.assigned)
+    one.beat(topic_partitions=one.owned(cluster, *kept))
+    assert one.epoch > first_epoch
+    assert commit_code(one, first_epoch, *kept) == "none"
+    assert commit_code(one, first_epoch, *kept, moved) == "stale_member_epoch"
+    assert commit_code(one, first_epoch - 1, *kept) == "stale_member_epoch"
+
+    # The partition comes back, but the other member may have committed for it in between.
+    two.beat()
+    two.leave()
+    one.beat()
+    assert moved in one.assigned
+    assert commit_code(one, first_epoch, *kept) == "none"
+    assert commit_code(one, first_epoch, moved) == "stale_member_epoch"
+    assert commit_code(one, one.epoch, moved) == "none"
+    one.leave()

@@ -19,7 +19,7 @@ from raftlog.kafka.entities import API_KEYS
 from raftlog.kafka.transaction_errors import can_recover_from_abort
 from raftlog.record.codec import encode_batch
 from raftlog.testing import LocalCluster
-from tests.kafka.kafka_kit import Client
+from tests.kafka.kafka_kit import Client, ConsumerMember
 
 SECONDS_30 = timedelta(seconds=30)
 CLASSIC = {"produce": 11, "txn_offset_commit": 4, "end_txn": 4}
@@ -118,13 +118,13 @@ class Producer:
         self._sequences[partition] += row.error_code == ErrorCode.none
         return row.error_code
 
-    def stage(self, version: int, offset: int) -> ErrorCode:
+    def stage(self, version: int, offset: int, **member: Any) -> ErrorCode:
         topics = [
             {"name": self.topic, "partitions": [{"partition_index": 0, "committed_offset": offset}]},
         ]
         names = {"transactional_id": self.topic, "group_id": self.topic}
         if version >= 3:
-            names["generation_id_or_member_epoch"] = -1
+            names |= {"generation_id_or_member_epoch": -1, **member}
         answer = self.client.ask("txn_offset_commit", version, **names, **self.identity, topics=topics)
         return answer.topics[0].partitions[0].error_code
 
@@ -494,3 +494,24 @@ def test_tools_abort_a_transaction(
 )
 def test_client_bindings_are_identified_by_their_librdkafka_version(software: str, recovers: bool) -> None:
     assert can_recover_from_abort(SimpleNamespace(client_id="c", software=software)) == recovers
+
+
+def test_a_transaction_survives_a_rebalance_that_leaves_its_partitions(
+    cluster: LocalCluster, producer: Producer, topic: str
+) -> None:
+    assert producer.init() == ErrorCode.none
+    member = ConsumerMember(cluster, topic, subscribed_topic_names=[topic])
+    former_epoch = member.epoch
+    other = ConsumerMember(cluster, topic, subscribed_topic_names=["another"])
+    member.beat()
+    assert member.epoch > former_epoch
+
+    def stage(epoch: int) -> ErrorCode:
+        return producer.stage(5, 1, member_id=member.member_id, generation_id_or_member_epoch=epoch)
+
+    assert stage(former_epoch - 1) == ErrorCode.illegal_generation, "STALE_MEMBER_EPOCH is fatal for Java"
+    assert stage(former_epoch) == ErrorCode.none
+    assert producer.end(5) == ErrorCode.none
+    member.leave()
+    other.leave()
+    assert committed(cluster, topic) == ([], 1)

@@ -217,11 +217,11 @@ class ClassicGroups:
 
         Raises:
             GroupRefusal, ConfigError: The member may not commit now, or an offset is invalid.
-            StaleMember: The group is not classic, and the member is unknown or has another epoch.
+            StaleMember: The group is not classic, and the member is unknown or its epoch is not valid.
         """
 
         def decide(staged: GroupsState) -> Sequence[CommandStruct]:
-            self._check_member(staged, group_id, name, generation)
+            self._check_member(staged, group_id, name, generation, offsets)
             return group_offsets.put(staged, group_id, offsets, generation)
 
         await self._decide_and_log(group_id, decide)
@@ -251,22 +251,29 @@ class ClassicGroups:
 
         def decide(staged: GroupsState) -> Sequence[CommandStruct]:
             if is_member:
-                self._check_member(staged, group_id, name, generation)
+                self._check_member(staged, group_id, name, generation, offsets)
             return group_offsets.stage_numbered_offsets(
                 staged, group_id, offsets, generation, identity, number
             )
 
         await self._decide_and_log(group_id, decide)
 
-    def _check_member(self, staged: GroupsState, group_id: str, name: MemberName, generation: int) -> None:
-        """Raise unless this member, of either protocol, may commit offsets now."""
+    def _check_member(
+        self,
+        staged: GroupsState,
+        group_id: str,
+        name: MemberName,
+        generation: int,
+        offsets: Sequence[GroupOffset],
+    ) -> None:
+        """Raise unless this member, of either protocol, may commit these offsets now."""
         known = staged.groups.get(group_id)
         if name.member_id in staged.classic_members.get(group_id, {}):
             self._replica.mixed_group_coordinator.check_commit(
                 staged, group_id, name, generation, self._replica.now_ms()
             )
         elif known is not None and known.members:
-            group_offsets.check_epoch(staged, group_id, name.member_id, generation)
+            group_offsets.check_commit_epoch(staged, group_id, name.member_id, generation, offsets)
         else:
             self._coordinator.check_commit(staged, group_id, name, generation, self._replica.now_ms())
 

@@ -282,6 +282,22 @@ def check_epoch(staged: GroupsState, group_id: str, member_id: str, epoch: int) 
         raise stale_member_error(group_id, member_id, member)
 
 
+def check_commit_epoch(
+    staged: GroupsState, group_id: str, member_id: str, epoch: int, offsets: Iterable[GroupOffset]
+) -> None:
+    """Raise StaleMember unless a Kafka client's member may commit these offsets with this epoch.
+
+    An older epoch is valid for the partitions that the member has owned since then (KIP-1251), so a rebalance
+    does not abort the transactions of members whose partitions stay.
+    """
+    member = staged.group(group_id).members.get(member_id)
+    if member is None or not 0 <= epoch <= member.epoch:
+        raise stale_member_error(group_id, member_id, member)
+    keys = ((offset.topic_id, offset.partition) for offset in offsets)
+    if epoch < member.epoch and not all(member.has_held_since(key, epoch) for key in keys):
+        raise stale_member_error(group_id, member_id, member)
+
+
 def subscribed_topic_ids(staged: GroupsState, group_id: str, find: FindTopic) -> set[bytes] | None:
     """Return the ids of the topics that the group subscribes to, or None if the subscriptions are opaque."""
     classic = staged.classic.get(group_id)

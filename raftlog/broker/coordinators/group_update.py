@@ -218,6 +218,7 @@ class GroupUpdate:
             state=MemberState.UNRELEASED if missing - available else MemberState.STABLE,
             assigned=assignment_from_keys(assigned | available) if available else member.assigned,
             revoking={},
+            held_since=_held_since(member, self.epoch),
         )
 
     def reconcile_absent_member(self, member_id: str) -> None:
@@ -304,14 +305,20 @@ class GroupUpdate:
             return (self._become_classic(),)
         # None tells the state machine that the topics are unchanged.
         topics = None if self.topics == self.group.topics else self.topics
+        same_topics = {
+            member.member_id: msgspec.structs.replace(member, topics=())
+            for member in changed
+            if (previous := previous_members.get(member.member_id)) and previous.topics == member.topics
+        }
         change = ChangeGroup(
             group_id=self.group.group_id,
             epoch=self.epoch,
             assignor=self.assignor,
             topics=topics,
             topics_version=self.topics_version,
-            members=changed,
+            members=tuple(same_topics.get(member.member_id, member) for member in changed),
             removed=removed,
+            same_topics=tuple(same_topics),
         )
 
         # Only this command can change several instance ids. It needs no members of the classic protocol.
@@ -357,6 +364,19 @@ class GroupUpdate:
         leader = next(iter(members))
         group = ClassicGroup(CONSUMER, common, leader, is_assigned=False, members=members)
         return BecomeClassicGroup(self.group.group_id, self.group.epoch, group)
+
+
+def _held_since(member: Member, new_epoch: int) -> dict[int, Assignment]:
+    """Return ``held_since`` for a member that gives up its revoked partitions and moves to ``new_epoch``."""
+    remaining = set(keys_of(member.assigned))
+    held_since = {}
+    for epoch, held in member.held_since.items():
+        if kept := remaining.intersection(keys_of(held)):
+            held_since[epoch] = assignment_from_keys(kept)
+            remaining -= kept
+    if remaining and new_epoch != member.epoch:
+        held_since[member.epoch] = assignment_from_keys(remaining)
+    return held_since
 
 
 def assignment_cost(group: Group) -> int:

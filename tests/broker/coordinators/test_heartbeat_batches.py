@@ -11,8 +11,10 @@ from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, Hear
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, LeadershipLost, NotLeader, StaleMember
 from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
+from raftlog.state.command import CommandCodec
 from raftlog.state.groups import keys_of
 from simulator.environment.sim_cluster import broker_name
+from tests.broker.broker_kit import TOPIC
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld
 from tests.broker.coordinators.group_world import Consumer, World
 
@@ -229,3 +231,29 @@ def test_random_batches_never_give_a_partition_to_two_members(seed):
     world.settle(*consumers)
     topics = {name for consumer in consumers for name in consumer.topics}
     assert sum(len(consumer.reads) for consumer in consumers) == sum(world.topics[name][1] for name in topics)
+
+
+def test_a_rebalance_does_not_log_the_subscriptions_that_stay(turn, monkeypatch):
+    """Together, the subscriptions of a large group would not fit into one log entry."""
+    topics = tuple(sorted((TOPIC, *(f"{number:03}".ljust(200, "x") for number in range(50)))))
+    for name in "abcde":
+        turn.beat(name, topics=topics)
+    turn.run()
+    for name, joined in zip("abcde", list(turn.outcomes), strict=True):
+        turn.beat(name, joined.member_epoch, joined.revision, topics=topics, wait_ms=60_000)
+    turn.run()
+    assert turn.outcomes[5:] == [None] * 5
+
+    sizes = []
+    encode = CommandCodec.encode
+
+    def measure(codec, command):
+        sizes.append(len(payload := encode(codec, command)))
+        return payload
+
+    monkeypatch.setattr(CommandCodec, "encode", measure)
+    turn.beat("f")
+    turn.run()
+    assert None not in turn.outcomes
+    assert 0 < max(sizes) < sum(map(len, topics))
+    assert [turn.group.members[name].topics for name in "abcdef"] == [topics] * 5 + [(TOPIC,)]
