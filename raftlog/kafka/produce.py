@@ -7,7 +7,7 @@ non-idempotent client would retry it after later batches. The connection starts 
 closed if a batch is rejected, which tells the client to refresh its metadata.
 
 Brokers trust only raftlog's own encoder, because one undecodable batch would stop every consumer. All records
-are therefore decoded once, and large compressed batches are decoded in a thread.
+are therefore decoded once, and batches that expand to much data are decoded in a thread.
 
 If a compacted topic rejects a batch, the response lists the records without a key, as in Kafka (KIP-467).
 Clients can then tell them apart from the valid records in the same batch.
@@ -55,7 +55,7 @@ from raftlog.record.batch import (
     check_crc,
     with_max_timestamp,
 )
-from raftlog.record.codec import check_records_decode
+from raftlog.record.codec import check_records_decode, uncompressed
 from raftlog.record.frame import Buffer
 from raftlog.record.record_keys import missing_key_error, records_without_key
 
@@ -73,8 +73,10 @@ _RECORD_ERRORS_MAX: Final = 10_000
 could cause a response of gigabytes.
 """
 _LARGE_BYTES: Final = 128 << 10
-"""Compressed batches of at least this size are validated in a thread. They can expand to 100 MB, which would
-block the event loop.
+"""Compressed batches of at least this size are validated in a thread, without a try on the event loop."""
+_EXPANDED_BYTES_MAX: Final = 2 << 20
+"""How many bytes a request may decompress on the event loop before its next batch goes to a thread. A few
+kilobytes can expand to 100 MB, which would block the loop for longer than an election timeout.
 """
 
 
@@ -95,6 +97,7 @@ class PendingProduce:
     """
 
     __slots__ = (
+        "_expanded_bytes_left",
         "_next_batch_index",
         "_permits",
         "_record_errors_left",
@@ -131,6 +134,7 @@ class PendingProduce:
         self._unresolved_count = len(request.batches)
         self._slow_check: Callable[[], Buffer] | None = None
         """The validation of the next batch, if that has to run in a thread."""
+        self._expanded_bytes_left = _EXPANDED_BYTES_MAX
         self._record_errors_left = _RECORD_ERRORS_MAX
         """How many more invalid records the response may list. A batch that has more is rejected without
         listing them.
@@ -183,6 +187,7 @@ class PendingProduce:
         """Validate the next batch in a thread if it needs that, or else back off."""
         check = self._slow_check
         self._slow_check = None
+        self._expanded_bytes_left = _EXPANDED_BYTES_MAX  # The wait gives other work a turn.
         if check is None:
             await asyncio.sleep(_BUSY_BACKOFF_S)
             return
@@ -256,12 +261,13 @@ class PendingProduce:
             # Remember whether the validation below requires a key in every record, which ``has_keys`` vouches
             # for afterwards. The topic's settings may change while a large batch is validated in a thread.
             batch.has_keys = replica.needs_keys
-            # Decompressing a large batch would block the event loop. The caller runs ``_slow_check`` in a
+            plain = self._decompress_if_small(records, header) if header.compression else records
+            # Decompressing this batch would block the event loop. The caller runs ``_slow_check`` in a
             # thread, and then tries again.
-            if len(records) >= _LARGE_BYTES and header.compression:
+            if plain is None:
                 self._slow_check = partial(self._check_records, replica, records, header, batch.has_keys)
                 return False
-            batch.checked = self._check_records(replica, records, header, batch.has_keys)
+            batch.checked = self._check_records(replica, records, header, batch.has_keys, plain)
 
         batch.uses_log_append_time = replica.uses_log_append_time
         done = partial(self._resolve, batch)
@@ -285,16 +291,35 @@ class PendingProduce:
     def _may_wait(self) -> bool:
         return asyncio.get_running_loop().time() < self.deadline and not self._session.disconnected.done()
 
+    def _decompress_if_small(self, batch: Buffer, header: BatchHeader) -> Buffer | None:
+        """Return the batch with its records decompressed, or None if that must be left to a thread."""
+        if len(batch) >= _LARGE_BYTES:
+            return None
+        try:
+            plain = uncompressed(batch, header, self._expanded_bytes_left)
+        except CorruptBatch:
+            return None  # The batch is too large or damaged. The thread finds out which.
+        self._expanded_bytes_left -= len(plain) - BATCH_HEADER_BYTES
+        return plain
+
     def _check_records(
-        self, replica: PartitionReplica, batch: Buffer, header: BatchHeader, needs_keys: bool
+        self,
+        replica: PartitionReplica,
+        batch: Buffer,
+        header: BatchHeader,
+        needs_keys: bool,
+        plain: Buffer | None = None,
     ) -> Buffer:
         """Validate a batch by decoding its records, and return it with a correct maximum timestamp in its
-        header.
+        header. ``plain`` is the decompressed batch, if the caller has it.
         """
-        max_timestamp = check_records_decode(batch, header)
+        if plain is None:
+            plain = uncompressed(batch, header)
+        plain_header = header if plain is batch else BatchHeader.parse(plain)
+        max_timestamp = check_records_decode(plain, plain_header)
         if needs_keys:
             # Read one more than the response may still list, to learn whether there are too many.
-            keyless = list(islice(records_without_key(batch, header), self._record_errors_left + 1))
+            keyless = list(islice(records_without_key(plain, plain_header), self._record_errors_left + 1))
             if keyless:
                 listed = keyless if len(keyless) <= self._record_errors_left else []
                 self._record_errors_left -= len(listed)
