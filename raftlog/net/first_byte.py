@@ -16,6 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+from raftlog.net.reachability import probe_idle_connections
 from raftlog.net.tls import ServerTls
 
 logger = logging.getLogger("raftlog.net")
@@ -212,6 +213,7 @@ async def listening_sockets(host: str, port: int, backlog: int) -> list[socket.s
                 earlier.close()
             raise
         opened.setblocking(False)
+        probe_idle_connections(opened)
         # With port 0, the first socket chooses the port, and the others must use the same one.
         port = opened.getsockname()[1]
         sockets.append(opened)

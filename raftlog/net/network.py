@@ -21,6 +21,7 @@ from typing import Any, Protocol, TypeAlias
 from raftlog.errors import ConnectionLost
 from raftlog.net.addresses import connect_to_name, is_ip_address
 from raftlog.net.first_byte import FirstByteListener, listening_sockets
+from raftlog.net.reachability import probe_idle_connections
 from raftlog.net.tls import ClientTls, ServerTls, untrusted_certificate_error
 
 StreamProtocol: TypeAlias = asyncio.Protocol | asyncio.BufferedProtocol
@@ -152,6 +153,8 @@ class RealNetwork:
             return FirstByteListener(await listening_sockets(host, port, self.backlog), protocol_factory, tls)
         loop = asyncio.get_running_loop()
         server = await loop.create_server(protocol_factory, host, port, backlog=self.backlog)
+        for listening in server.sockets:
+            probe_idle_connections(listening)
         return RealListener(server)
 
     async def connect(

@@ -15,6 +15,11 @@ from typing import Final
 _PROBE_S: Final = 5
 """The kernel sends a TCP keepalive probe after this number of seconds without traffic."""
 _PROBES_MAX: Final = 6
+_IDLE_S: Final = 300
+_IDLE_PROBE_S: Final = 50
+"""The kernel probes any accepted connection after ``_IDLE_S`` without traffic, and then at this interval. A
+vanished machine thus loses its connections after ten minutes, which is Kafka's limit for idle connections.
+"""
 _LAST_ACK_FIELD: Final = struct.Struct("=I")
 _LAST_ACK_FIELD_OFFSET: Final = 56
 """The byte offset of ``tcpi_last_ack_recv`` in ``struct tcp_info`` (linux/tcp.h). That field holds the
@@ -22,8 +27,17 @@ milliseconds since the last ACK.
 """
 
 
+def probe_idle_connections(listening: socket.socket) -> None:
+    """Make the kernel close the connections of vanished machines. Accepted sockets inherit these options."""
+    listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    if hasattr(socket, "TCP_KEEPIDLE"):
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _IDLE_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _IDLE_PROBE_S)
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, _PROBES_MAX)
+
+
 def enable_keepalive(transport: asyncio.BaseTransport) -> None:
-    """Enable TCP keepalive, so that the kernel checks whether the other machine is still there."""
+    """Make the kernel check every few seconds whether the other machine is still there."""
     peer = transport.get_extra_info("socket")
     if peer is None or not hasattr(socket, "TCP_KEEPIDLE"):
         return

@@ -26,6 +26,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.errors import ConfigError, UntrustedCertificate
+from raftlog.security.verifying_context import verifying_context
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 if TYPE_CHECKING:
@@ -369,7 +370,7 @@ class ClientTls:
         creating the first one takes seconds.
         """
         authority = self._authority()
-        context = ssl.create_default_context() if authority is None else trust(authority)
+        context = verifying_context() if authority is None else trust(authority)
         if self._name == CLUSTER_NAME:
             # Skip the validity dates, so that wrong clocks cannot keep brokers apart. This is safe because
             # any holder of the secret could issue a new certificate.
@@ -399,7 +400,7 @@ def trust(authority: bytes) -> ssl.SSLContext:
     if not text:  # With empty data, Python would fall back to this machine's trust store.
         raise ValueError("there are no certificates in the certificate authority's PEM data")
     try:
-        return ssl.create_default_context(cadata=text)
+        return verifying_context(text)
     except ssl.SSLError as error:
         raise ValueError(
             f"there are no certificates in the certificate authority's PEM data: {error}"

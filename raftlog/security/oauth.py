@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raftlog.errors import AuthenticationFailed, ConfigError
 from raftlog.security.acl_syntax import parse_user
+from raftlog.security.verifying_context import verifying_context
 from raftlog.util.visible import redact_address, redact_error
 
 if TYPE_CHECKING:
@@ -238,7 +239,7 @@ def read_keys(source: str) -> list[Key]:
         ValueError: the source is not a valid key set (RFC 7517).
     """
     if source.startswith(("https:", "http:")):
-        with _opener.open(source, timeout=TIMEOUT_S) as response:
+        with _opener().open(source, timeout=TIMEOUT_S) as response:
             data = response.read(KEYS_BYTES_MAX + 1)
     else:
         with open(source, "rb") as file:
@@ -284,4 +285,6 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
         raise OSError("the URL redirects elsewhere: set oauth_keys to the final URL")
 
 
-_opener: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}), _NoRedirects)
+def _opener() -> urllib.request.OpenerDirector:
+    https = urllib.request.HTTPSHandler(context=verifying_context())
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}), https, _NoRedirects)
