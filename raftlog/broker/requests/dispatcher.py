@@ -487,6 +487,10 @@ class RequestDispatcher:
         leader = service.replica.leader_broker
         if leader is not None and leader != broker.broker_id and not broker.liveness.is_heard(leader):
             leader = None  # a learner remembers its last leader, which may be stale
+        # A client takes ``unknown_topics`` as final if the response names a leader. A restarted broker learns
+        # who leads before it has caught up, and may lack the topics that were created while it was down.
+        if unknown and not broker.access.is_current:
+            leader = None
 
         rows = [self._topic_rows.row(topic) for topic in topics]
         if image.restores:

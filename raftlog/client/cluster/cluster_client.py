@@ -242,7 +242,7 @@ class ClusterClient:
             if response.metadata_leader < 0:
                 raise Busy(
                     f"cannot determine whether topic {name!r} exists: the metadata has no leader at the "
-                    "moment"
+                    "moment, or the broker is still starting"
                 )
             raise UnknownTopic(f"there is no topic {name!r}")
 
