@@ -58,6 +58,7 @@ from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.recovery.start_checks import check_unused
 from raftlog.storage.unreadable import is_unreadable
+from raftlog.util.durable_folders import rename_folder
 from raftlog.util.shielding import shield
 from raftlog.version import software_version
 
@@ -235,7 +236,7 @@ def set_aside(data_dir: str, cluster_id: str) -> list[str]:
             folder = broker_folder(data_dir, broker_id)
             target = folder.with_name(f"{folder.name}-of-{cluster_id}")
             try:
-                folder.rename(target)
+                rename_folder(folder, target)
             except FileNotFoundError:
                 continue  # Another node on the same file system has just renamed the folder.
             renamed.append(str(target))
@@ -251,7 +252,7 @@ async def _rename_to_broker_folder(folder: Path, identity: Identity) -> None:
     target = folder.with_name(f"broker-{identity.broker_id}")
 
     if not target.exists():
-        await asyncio.to_thread(folder.rename, target)
+        await asyncio.to_thread(rename_folder, folder, target)
         return
 
     identities, _ = await _identities([target])

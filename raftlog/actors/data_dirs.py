@@ -26,6 +26,7 @@ from raftlog.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.util.commands import shell_command
+from raftlog.util.durable_folders import make_folder, syncing
 from raftlog.util.visible import redact_address
 
 logger = logging.getLogger("raftlog.actors")
@@ -119,12 +120,13 @@ def record_data_dir(cluster: str, cluster_id: str, data_dir: str, archive: str =
     # and then renamed, so that a reader never sees half of it.
     file = folder / f"{cluster_id}-{zlib.crc32(path.encode()):08x}.json"
     try:
-        folder.mkdir(mode=_FOLDER_MODE, parents=True, exist_ok=True)
+        make_folder(folder, _FOLDER_MODE)
         with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as temporary:
             temporary.write(msgspec.json.encode(new_record))
             temporary.flush()
             os.fsync(temporary.fileno())
-        Path(temporary.name).replace(file)
+        with syncing(folder):
+            Path(temporary.name).replace(file)
     except OSError as error:
         logger.warning(
             "cannot record the data directory of cluster %r (%s): specify it explicitly at the next start",

@@ -20,6 +20,7 @@ from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.errors import DataDirError, RaftlogError
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
+from raftlog.util.durable_folders import rename_folder
 
 
 class RestoreSite:
@@ -139,4 +140,4 @@ def remove_unused_folder(data_dir: str, broker_id: int, cluster_id: str) -> None
 def put_back(paths: Iterable[str]) -> None:
     """Rename the folders that were moved aside for a restore back to their original names."""
     for path in map(Path, paths):
-        path.rename(path.with_name(path.name.partition("-of-")[0]))
+        rename_folder(path, path.with_name(path.name.partition("-of-")[0]))

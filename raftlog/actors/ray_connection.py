@@ -18,7 +18,7 @@ from ray.exceptions import (
 )
 
 from raftlog.actors import uv_hook
-from raftlog.actors.ray_internals import ray_private
+from raftlog.actors.ray_internals import ray_private, warn_about_changed_api
 from raftlog.actors.waiting import waiting_for
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.errors import ConfigError, NoRay
@@ -152,6 +152,7 @@ def _wait_for_recorded_ray_address() -> str | None:
         local_addresses: Collection[str] = find_gcs_addresses()
         recorded: str | None = find_bootstrap_address(None)
     except ImportError, TypeError:  # Ray has no public API for this; without it, ray.init may take long
+        warn_about_changed_api("services.find_gcs_addresses")
         return None
 
     if len(local_addresses) == 1:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import logging
 import threading
 import warnings
 from contextlib import AbstractContextManager, nullcontext
@@ -11,13 +12,35 @@ from typing import Any, NamedTuple
 
 import ray
 
+logger = logging.getLogger("raftlog.ray")
+
 
 def ray_private(*names: str) -> Any:
-    """Return ``ray._private.<names>``, or None if any part of that path does not exist."""
+    """Return ``ray._private.<names>``, or None if a part of that path is None or does not exist.
+
+    A part that does not exist causes one warning, because the caller continues without it.
+    """
     member: Any = ray
     for name in ("_private", *names):
-        member = getattr(member, name, None)
+        if member is None:
+            break
+        try:
+            member = getattr(member, name)
+        except AttributeError:
+            warn_about_changed_api(".".join(names))
+            return None
     return member
+
+
+@cache
+def warn_about_changed_api(name: str) -> None:
+    """Warn, once for each name, that this Ray release lacks a part of ``ray._private`` or has changed it."""
+    logger.warning(
+        "Ray %s has changed its private API %s, so the protections of raftlog that need it are off: upgrade "
+        "raftlog, or install a Ray release that this raftlog was tested with",
+        ray.__version__,
+        name,
+    )
 
 
 def has_never_started(actor: Any) -> bool:
@@ -25,7 +48,10 @@ def has_never_started(actor: Any) -> bool:
     describe = ray_private("state", "actors")
     try:
         state = describe(actor._actor_id.hex())["State"]
-    except AttributeError, KeyError, TypeError, ray.exceptions.RayError, ray.exceptions.RaySystemError:
+    except AttributeError, TypeError:
+        warn_about_changed_api("state.actors")
+        return False
+    except KeyError, ray.exceptions.RayError, ray.exceptions.RaySystemError:
         return False
     return state in ("DEPENDENCIES_UNREADY", "PENDING_CREATION")
 
@@ -54,9 +80,10 @@ def current_retry() -> TaskRetry | None:
         if worker.mode == ray.WORKER_MODE and threading.current_thread() is not threading.main_thread():
             actor_id = ray.get_runtime_context().get_actor_id()
             return TaskRetry(actor_id, actor_id, 0) if actor_id and was_actor_restarted() else None
-    # If Ray has changed its private API, or its GCS does not respond, that only costs a warning.
-    except AttributeError, TypeError, ray.exceptions.RayError:
-        pass
+    except AttributeError, TypeError:
+        warn_about_changed_api("worker.global_worker.core_worker.get_current_task_attempt_number")
+    except ray.exceptions.RayError:
+        pass  # Ray's GCS does not respond, which only costs the warning about the retry.
     return None
 
 
@@ -91,6 +118,8 @@ class ProcessEnd(enum.Enum):
 def process_end() -> ProcessEnd:
     """Return when Ray will end this process. Return NOT_PLANNED if Ray does not tell."""
     manager = ray_private("worker", "global_worker", "function_actor_manager")
+    if manager is None:
+        return ProcessEnd.NOT_PLANNED
     try:
         # Ray loads a function when its first task begins, and counts each task after it has returned.
         limits = [
@@ -99,6 +128,7 @@ def process_end() -> ProcessEnd:
             if info.max_calls
         ]
     except AttributeError:
+        warn_about_changed_api("worker.global_worker.function_actor_manager")
         return ProcessEnd.NOT_PLANNED
 
     if any(finished >= calls_max for calls_max, finished in limits):

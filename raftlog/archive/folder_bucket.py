@@ -25,6 +25,7 @@ from typing import Final, TypeVar
 from raftlog.archive.bucket import ListedObject
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from raftlog.record.frame import Buffer
+from raftlog.util.durable_folders import make_folder
 from raftlog.util.portable_calls import sync
 
 T = TypeVar("T")
@@ -152,15 +153,11 @@ class FolderBucket:
             os.close(folder)
 
     def _make_folder(self, folder: Path) -> None:
-        """Create a folder and its parents. Unlike ``mkdir(parents=True)``, this restricts access to the
-        parents too.
-        """
-        if not folder.is_dir():
-            self._make_folder(folder.parent)
-            try:
-                folder.mkdir(mode=self._folder_mode, exist_ok=True)
-            except FileExistsError as error:
-                raise NotADirectoryError(f"{folder} is not a directory") from error
+        """Create a folder and its parents, and restrict access to all of them."""
+        try:
+            make_folder(folder, self._folder_mode, parents_mode=self._folder_mode)
+        except FileExistsError as error:
+            raise NotADirectoryError(f"{error.filename} is not a directory") from error
 
     def _read(self, name: str, start: int, size: int | None) -> bytes:
         with self._path(name).open("rb", buffering=0) as file:

@@ -39,6 +39,13 @@ def using_private_api(purpose: str) -> Iterator[None]:
         raise unsupported_ray(purpose, error) from error
 
 
+def _is_operator(operator: Any, class_name: str) -> bool:
+    """Return whether a logical operator is of this class. Raise ConfigError if Ray has no such class."""
+    with using_private_api("examine the steps of a Dataset"):
+        operator_class = getattr(import_module("ray.data._internal.logical.operators"), class_name)
+    return isinstance(operator, operator_class)
+
+
 def operators_of(ds: ray.data.Dataset) -> list[Any]:
     """Return all operators of a Dataset's logical plan, beginning with the last one."""
     if not hasattr(ds, "write_datasink"):
@@ -49,7 +56,7 @@ def operators_of(ds: ray.data.Dataset) -> list[Any]:
 
 def materialized_task_ids(ds: ray.data.Dataset) -> set[str]:
     """Return the ids of the tasks that made the blocks of a Dataset's materialized inputs, if it has any."""
-    inputs = [operator for operator in operators_of(ds) if type(operator).__name__ == "InputData"]
+    inputs = [operator for operator in operators_of(ds) if _is_operator(operator, "InputData")]
     with using_private_api("find the materialized blocks of a Dataset"):
         refs = (ref for operator in inputs for bundle in operator.input_data for ref in bundle.block_refs)
         return {ref.task_id().hex() for ref in refs}
@@ -63,7 +70,7 @@ def _with_inputs(operator: Any) -> Iterator[Any]:
 
 def passes_numpy(operator: Any) -> bool:
     """Return whether an operator gives its rows to a user's function as NumPy arrays."""
-    if type(operator).__name__ == "MapBatches":
+    if _is_operator(operator, "MapBatches"):
         with using_private_api("find the batch format of map_batches"):
             return operator.batch_format in ("default", "numpy")
     return hasattr(operator, "fn") and getattr(operator, "batch_format", None) in ("default", "numpy")
@@ -76,7 +83,7 @@ def limited_reads(ds: ray.data.Dataset) -> Iterator[tuple[Any, int]]:
     A limit after a sort, a shuffle or an aggregation does not count, because those consider every row.
     """
     for operator in operators_of(ds):
-        if type(operator).__name__ != "Limit":
+        if not _is_operator(operator, "Limit"):
             continue
         with using_private_api("find the reads that limit() shortens"):
             for read in _streaming_inputs(operator):
@@ -88,8 +95,8 @@ def limited_reads(ds: ray.data.Dataset) -> Iterator[tuple[Any, int]]:
 
 def _streaming_inputs(operator: Any) -> Iterator[Any]:
     yield operator
-    is_all_to_all = any(base.__name__ == "AbstractAllToAll" for base in type(operator).__mro__)
-    only_moves_rows = type(operator).__name__ == "Repartition" and not getattr(operator, "keys", None)
+    is_all_to_all = _is_operator(operator, "AbstractAllToAll")
+    only_moves_rows = _is_operator(operator, "Repartition") and not getattr(operator, "keys", None)
     if only_moves_rows or not is_all_to_all:
         for dependency in operator.input_dependencies:
             yield from _streaming_inputs(dependency)

@@ -40,6 +40,7 @@ from raftlog.storage.volatile_note import VolatileNote
 from raftlog.telemetry.counters import Latency
 from raftlog.util.buffers import uninitialized_buffer
 from raftlog.util.cpu_wait import CpuWait
+from raftlog.util.durable_folders import make_folder
 from raftlog.util.ensure import ensure
 from raftlog.util.shielding import shield
 
@@ -180,7 +181,7 @@ class RealDisk:
     def __init__(self, root: Path) -> None:
         self.root = Path(root)
         try:
-            self.root.mkdir(mode=system_calls.FOLDER_MODE, parents=True, exist_ok=True)
+            make_folder(self.root, system_calls.FOLDER_MODE)
         except OSError as error:
             raise DataDirError(f"cannot create the data directory {root}: {error.strerror}") from error
         if not os.access(self.root, os.R_OK | os.W_OK | os.X_OK):

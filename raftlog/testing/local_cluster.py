@@ -46,6 +46,7 @@ from raftlog.security.users import User
 from raftlog.state.metadata_commands import PutUser, SetSecurity
 from raftlog.storage.identity import IDENTITY_PATH, Identity, find_identity
 from raftlog.storage.real_disk import RealDisk
+from raftlog.util.durable_folders import rename_folder
 
 T = TypeVar("T")
 
@@ -249,7 +250,7 @@ class LocalCluster:
         # The broker's node is named after its id, which is not known yet, so use a name that no node has.
         identity = await join(real_runtime(), disk, plan, node_id=folder.name)
         await disk.close()
-        folder.rename(self._folder(identity.broker_id))
+        rename_folder(folder, self._folder(identity.broker_id))
         await self._start_one(identity.broker_id)
 
     def _folder(self, broker_id: int) -> Path:

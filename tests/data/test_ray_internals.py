@@ -9,7 +9,7 @@ import pytest
 import ray.cloudpickle
 
 from raftlog.data import source
-from raftlog.data.ray_internals import passes_numpy
+from raftlog.data.ray_internals import limited_reads, materialized_task_ids, passes_numpy
 from raftlog.data.typed import TypedValues
 from raftlog.errors import ConfigError
 from raftlog.schemas.inferring import infer_schema
@@ -20,8 +20,21 @@ CHANGED = r"private API of Ray Data .* has changed"
 def test_missing_plan_is_reported() -> None:
     with pytest.raises(ConfigError, match=CHANGED):
         source.offsets_of(SimpleNamespace(write_datasink=None))
+
+
+@pytest.mark.parametrize("name", ["Limit", "InputData", "MapBatches"])
+def test_a_renamed_operator_is_reported(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """If a limit went unnoticed, the offsets of unread records would be committed."""
+    operator = SimpleNamespace(input_dependencies=[])
+    ds = SimpleNamespace(write_datasink=None, _logical_plan=SimpleNamespace(dag=operator))
+
+    def examine():
+        return list(limited_reads(ds)), materialized_task_ids(ds), passes_numpy(operator)
+
+    assert examine() == ([], set(), False)
+    monkeypatch.delattr(f"ray.data._internal.logical.operators.{name}")
     with pytest.raises(ConfigError, match=CHANGED):
-        passes_numpy(type("MapBatches", (), {})())
+        examine()
 
 
 def test_plan_without_its_source_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
