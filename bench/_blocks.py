@@ -15,6 +15,8 @@ Figures = dict[str, Any]
 
 PAGE_WIDTH: Final = 140
 HEADLINE_PARTS: Final = ("latency", "kafka", "pipeline", "peers", "failover")
+BASELINE: Final = "1.9.0"
+"""The release with which windows and joins are compared."""
 LATENCY_ROWS: Final = {
     "raftlog": "raftlog",
     "raftlog-lingering": "raftlog, if nobody waits for the result",
@@ -168,10 +170,10 @@ def headline(results: Results) -> str:
 
 
 def with_costs(rounds: Figures) -> Figures:
-    """Add a contender's own time for each record, and its rate for each second of its and the broker's."""
+    """Add a contender's time for each record, alone and with the broker's, and its rate for each core."""
     own = [1e6 / each for each in rounds["per_cpu_s"]]
-    per_core = [1e6 / sum(both) for both in zip(own, rounds["broker_us"], strict=True)]
-    return {**rounds, "worker_us": own, "per_core_s": per_core}
+    total = [sum(both) for both in zip(own, rounds["broker_us"], strict=True)]
+    return {**rounds, "worker_us": own, "total_us": total, "per_core_s": [1e6 / each for each in total]}
 
 
 def closest_library(figures: Figures) -> tuple[str, list[float], list[float]]:
@@ -473,18 +475,43 @@ def models(figures: Figures) -> str:
     )
 
 
-def windows(figures: Figures) -> str:
-    """Show the speed of a window with a named aggregate, beside Flink."""
-    titles = {"per_s": "records/s", "per_cpu_s": "records per second of processor time"}
+def jobs(figures: Figures) -> str:
+    """Show the cost of windows and joins with large backlogs, beside the baseline and Flink."""
     rows = []
-    for keys, rounds in figures["flink"].items():
-        for metric, title in titles.items():
-            ours, theirs = rounds["raftlog"][metric], rounds["flink"][metric]
-            rows.append(
-                [f"{int(keys):,} keys, {title}", mid(ours), mid(theirs), ratio_with_range(ours, theirs)]
-            )
-    heading = f"`agg.sum` over {figures['records']:,} records"
-    return table([heading, "raftlog", f"Apache Flink {figures['flink_version']}", "ratio"], rows)
+    for job in figures["jobs"].values():
+        for records, rounds in job["loads"].items():
+            costs = {name: with_costs(each)["total_us"] for name, each in rounds.items()}
+            row = [job["title"], f"{int(records):,}", mid(costs["raftlog"])]
+            for other in (BASELINE, "flink"):
+                if other in costs:
+                    row += [mid(costs[other]), ratio_with_range(costs[other], costs["raftlog"])]
+                else:
+                    row += ["", ""]
+            rows.append(row)
+    others = (
+        f"raftlog {BASELINE}",
+        "raftlog's lead",
+        f"Apache Flink {figures['flink_version']}",
+        "raftlog's lead",
+    )
+    return table(
+        ["processor time of worker and broker for each record, µs", "records", "raftlog", *others], rows
+    )
+
+
+def million_keys(figures: Figures) -> str:
+    """Show the memory and the largest transaction of a window with very many keys."""
+    ((records, rounds),) = figures["jobs"]["million-keys"]["loads"].items()
+    titles = {
+        "peak_mb": "the worker's peak memory, MB",
+        "transaction_mb": "the most that one transaction writes to the state or the sink, MB",
+        "total_us": "processor time of worker and broker for each record, µs",
+    }
+    rows = [
+        [title, *(mid(with_costs(rounds[name])[metric]) for name in ("raftlog", BASELINE))]
+        for metric, title in titles.items()
+    ]
+    return table([f"{int(records):,} keys in one window", "raftlog", f"raftlog {BASELINE}"], rows)
 
 
 def pipeline(figures: Figures) -> str:
@@ -541,27 +568,22 @@ def peers(figures: Figures) -> str:
 
 
 def operators(figures: Figures) -> str:
-    """Show the cost of each kind of window and join."""
-    titles = {
-        "tumbling": '`tumbling("1m")`',
-        "tumbling, batch": 'the same with `early="batch"`',
-        "tumbling, early": "the same with `early=True`",
-        "tumbling, function": '`tumbling("1m")` with a function',
-        "hour": '`hopping("1h", "1m")`',
-        "day": '`hopping("24h", "1m")`',
-        "hour, function": '`hopping("1h", "1m")` with a function',
-        "session": '`session("10s")`',
-        "session, function": '`session("10s")` with a function',
-        "inner join": "`joins.interval`",
-        "left join": '`joins.interval` with `how="left"`',
-        "as_of join": "`joins.as_of`",
-    }
-    rows = [
-        [title, *(mid(figures[load][kind]["us"], 2) for load in ("backlog", "live"))]
-        for kind, title in titles.items()
+    """Show the cost of each kind of window and join, and in parentheses that of the baseline."""
+
+    def cell(rounds: Figures | None) -> str:
+        if rounds is None:
+            return ""
+        ours, earlier = (mid(with_costs(rounds[name])["total_us"], 2) for name in ("raftlog", BASELINE))
+        return f"{ours} ({earlier})"
+
+    found = figures["jobs"].values()
+    loads = list(dict.fromkeys(load for job in found for load in job["loads"]))
+    titles = [
+        f"live, {figures['per_s']} records a second" if load == "live" else f"a backlog of {int(load):,}"
+        for load in loads
     ]
-    loads = f"a backlog of {figures['records']:,} records", f"live, {figures['per_s']} records a second"
-    return table(["the worker's processor time for each record, µs", *loads], rows)
+    rows = [[job["title"], *(cell(job["loads"].get(load)) for load in loads)] for job in found]
+    return table([f"processor time of worker and broker for each record, µs (in {BASELINE})", *titles], rows)
 
 
 def live(figures: Figures) -> str:
@@ -799,10 +821,11 @@ BLOCKS: Final = {
     "commits": section("commits", commits),
     "process": section("process", process),
     "models": section("models", models),
-    "windows": section("windows", windows),
+    "jobs": section("jobs", jobs),
     "pipeline": section("pipeline", pipeline),
     "peers": section("peers", peers),
     "operators": section("operators", operators),
+    "million-keys": section("million-keys", million_keys),
     "live": section("live", live),
     "state": section("state", state),
     "queues": section("queues", queues),

@@ -45,8 +45,8 @@ def send_clicks(log: raftlog.Log, topic: str, some: Iterable[Click], headers: An
             )
 
 
-def steadily(some: Sequence[Click], per_s: float) -> Iterator[Click]:
-    """Yield the clicks at this rate."""
+def steadily[T](some: Sequence[T], per_s: float) -> Iterator[T]:
+    """Yield the records at this rate."""
     began = time.perf_counter()
     for number, each in enumerate(some):
         time.sleep(max(began + number / per_s - time.perf_counter(), 0))

@@ -8,7 +8,8 @@ from pathlib import Path
 from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[1]
-LAST_VERSION, LAST_COMMIT = runpy.run_path(str(ROOT / "tools/release/earlier.py"))["RELEASES"].popitem()
+RELEASES: Final[dict[str, str]] = runpy.run_path(str(ROOT / "tools/release/earlier.py"))["RELEASES"]
+LAST_VERSION, LAST_COMMIT = list(RELEASES.items())[-1]
 
 
 class CannotCompare(Exception):

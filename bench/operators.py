@@ -1,116 +1,122 @@
-"""Measures what a record costs in each kind of window and join, with a backlog and on a live stream.
+"""Measures what a record costs in each kind of window and join, beside release 1.9.0 and Apache Flink.
 
-Each run has a worker process of its own, whose processor time is reported.
+    python bench/operators.py targets                  # large backlogs, also in Flink
+    python bench/operators.py kinds --check            # fail if an ordinary program has become slower
+    python bench/operators.py million-keys             # peak memory, and the largest transaction
+    python bench/operators.py readme --only raftlog --records 300000 --rounds 1 --profile stacks.txt
+
+A cost is the processor time of the worker and the broker together. The results of every run are checked.
 """
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+import argparse
+import sys
+from pathlib import Path
+from statistics import median
 from typing import Any, Final
 
-from _clicks import LATENESS_MS, Click, clicks, steadily, wait_for_records
-from _report import arguments, write
-from _rounds import Metrics, alternate, in_new_process
-from pipeline import new_topic
+from _blocks import BASELINE, with_costs
+from _job_contenders import CONTENDERS, Contenders, running_contenders
+from _job_runs import LIVE_PER_S
+from _jobs import GAIN_MIN, JOBS, KINDS, MILLION_KEYS, TARGETS
+from _report import arguments, console, show, write
+from _rounds import Rounds
+from contenders import on_flink
 
-import raftlog
-from raftlog import Log, agg, joins, windows
-from raftlog.testing import LocalCluster
-
-LIVE_PER_S: Final = 200
-BACKLOG_APART_MS: Final = 5
-LIVE_APART_MS: Final = 100
-"""On the live stream, event time runs twenty times as fast as the clock, so that windows close."""
-TOTALS: Final = {"clicks": agg.count(), "users": agg.approx_distinct("user")}
+SETS: Final = {"targets": list(TARGETS), "kinds": list(KINDS)}
+LIVE: Final = "live"
 
 
-def _count(total: int, _record: raftlog.Record) -> int:
-    return total + 1
+def measure(contenders: Contenders, name: str, options: argparse.Namespace) -> dict[str, Rounds]:
+    """Return a job's rounds for each load, which is the size of a backlog or "live"."""
+    job, loads = JOBS[name], {}
+    if options.load != LIVE:
+        for records in options.records or job.records:
+            loads[str(records)] = contenders.backlog(name, records, options.only, options.rounds)
+    if options.load == LIVE or (options.load is None and job.is_also_live):
+        records = round(options.seconds * LIVE_PER_S)
+        loads[LIVE] = contenders.live(name, records, options.only, options.live_rounds)
+    return loads
 
 
-def _pair(left: raftlog.Record, right: raftlog.Record | None) -> bytes:
-    return left.value if right is None else left.value + right.value
+def gains(name: str, load: str, rounds: Rounds) -> list[tuple[str, float, float | None]]:
+    """Return the title of each comparison, the factor by which the working tree is better, and its target."""
+    job = JOBS[name]
+    medians = {
+        contender: {metric: median(values) for metric, values in with_costs(each).items()}
+        for contender, each in rounds.items()
+    }
+    if (ours := medians.get("raftlog")) is None:
+        return []
+    targets = {BASELINE: GAIN_MIN if load == LIVE else job.gain, "flink": job.flink_gain}
+    found = [
+        (f"against {other}", medians[other]["total_us"] / ours["total_us"], target)
+        for other, target in targets.items()
+        if other in medians
+    ]
+    if name == MILLION_KEYS and BASELINE in medians:
+        found.append(("in memory", medians[BASELINE]["peak_mb"] / ours["peak_mb"], 1))
+    return found
 
 
-KINDS: Final[dict[str, Callable[[], Any]]] = {
-    "tumbling": lambda: windows.tumbling("1m", TOTALS),
-    "tumbling, batch": lambda: windows.tumbling("1m", TOTALS, early="batch"),
-    "tumbling, early": lambda: windows.tumbling("1m", TOTALS, early=True),
-    "tumbling, function": lambda: windows.tumbling("1m", _count, 0),
-    "hour": lambda: windows.hopping("1h", "1m", TOTALS),
-    "day": lambda: windows.hopping("24h", "1m", TOTALS),
-    "hour, function": lambda: windows.hopping("1h", "1m", _count, 0),
-    "session": lambda: windows.session("10s", TOTALS),
-    "session, function": lambda: windows.session("10s", _count, 0, int.__add__),
-    "inner join": lambda: joins.interval(_pair, before="10s", after=0),
-    "left join": lambda: joins.interval(_pair, before="10s", after=0, how="left"),
-    "as_of join": lambda: joins.as_of(_pair),
-}
+def report(results: dict[str, dict[str, Rounds]]) -> list[str]:
+    """Print the medians and the gains, and return a description of each target that was missed."""
+    rows, missed = [], []
+    for name, loads in results.items():
+        for load, rounds in loads.items():
+            costs = [
+                f"{median(with_costs(rounds[each])['total_us']):.2f}" if each in rounds else ""
+                for each in CONTENDERS
+            ]
+            texts = []
+            for title, gain, target in gains(name, load, rounds):
+                texts.append(f"{gain:.2f} {title}" + ("" if target is None else f" ({target:g})"))
+                if target is not None and gain < target:
+                    missed.append(f"{name}, {load}: expected a gain of {target:g} {title}, got {gain:.2f}")
+            rows.append([name, load, *costs, ", ".join(texts)])
+    show("µs of worker and broker for each record", ["job", "load", *CONTENDERS, "gain (target)"], rows)
+    return missed
 
 
-def send(log: Log, topics: list[str], some: Iterable[Click]) -> None:
-    """Send clicks to one topic by page, or to the two topics of a join, so that each has one partner."""
-    with log.producer() as producer:
-        for number, each in enumerate(some):
-            key = each.page if len(topics) == 1 else b"%d" % (number // 2)
-            producer.send(topics[-1 - number % len(topics)], each.value, key, timestamp_ms=each.timestamp_ms)
-
-
-def cost(log: Log, kind: str, topics: list[str], sink: str, records: int) -> Metrics:
-    """Run a worker, and measure it from its first batch until it has committed this many records."""
-    began: list[float] = []
-
-    def on_step(name: str) -> None:
-        if name == "polled" and not began:
-            began.append(time.process_time())
-
-    event_time = raftlog.EventTime(LATENESS_MS / 1000)
-    work = log.process(topics, sink, sink, KINDS[kind](), event_time=event_time, on_step=on_step)
-    wait_for_records(work, records)
-    used_s, stats = time.process_time() - began[0], work.stop()
-    if stats.late or stats.dead_letters:
-        raise ValueError(f"expected no late records and no dead letters in {kind}, got {stats}")
-    if kind in ("inner join", "left join") and stats.records_out != records // 2:
-        raise ValueError(f"expected {records // 2:,} pairs in the {kind}, got {stats.records_out:,}")
-    return {"us": used_s / records * 1e6, "outputs": stats.records_out}
-
-
-def live_cost(log: Log, kind: str, records: int) -> Metrics:
-    """Measure a worker that receives its records at a steady rate."""
-    topics, sink = [new_topic(log) for _ in range(1 + ("join" in kind))], new_topic(log)
-    with ThreadPoolExecutor(1) as pool:
-        measured = pool.submit(in_new_process, cost, log, kind, topics, sink, records)
-        while f"{sink}.state" not in log.topics() and not measured.done():
-            time.sleep(0.1)
-        send(log, topics, steadily(clicks(records, LIVE_APART_MS), LIVE_PER_S))
-        found: Metrics = measured.result()
-        return found
-
-
-def main() -> None:
-    """Measure and report."""
+def parse_options() -> argparse.Namespace:
+    """Parse the command line."""
     parser = arguments(__doc__)
-    parser.add_argument("--records", type=int, default=60_000, help="in the backlog")
+    choices = [*SETS, *JOBS]
+    parser.add_argument(
+        "jobs", nargs="+", choices=choices, metavar="JOB", help=f"any of {', '.join(choices)}"
+    )
+    parser.add_argument("--only", nargs="+", choices=CONTENDERS, default=CONTENDERS, help="the contenders")
+    parser.add_argument("--load", choices=["backlog", LIVE], help="measure only with this kind of load")
+    parser.add_argument("--records", type=int, nargs="+", help="the sizes of the backlogs")
+    parser.add_argument("--rounds", type=int, default=3, help="with a backlog")
     parser.add_argument("--seconds", type=float, default=6, help="of the live stream")
-    parser.add_argument("--rounds", type=int, default=3, help="with the backlog")
-    options = parser.parse_args()
-    with LocalCluster() as cluster:
-        log = cluster.log
-        sources = [[new_topic(log) for _ in range(count)] for count in (1, 2)]
-        for topics in sources:
-            send(log, topics, clicks(options.records, BACKLOG_APART_MS))
+    parser.add_argument("--live-rounds", type=int, default=1)
+    parser.add_argument("--warm-ups", type=int, default=10, help="the runs of Flink that are not measured")
+    parser.add_argument("--data", type=Path, metavar="FOLDER", help="keep the backlogs there for later runs")
+    parser.add_argument(
+        "--profile", type=Path, metavar="FILE", help="profile the worker, and keep its stacks"
+    )
+    parser.add_argument("--check", action="store_true", help="fail if a target is missed")
+    return parser.parse_args()
 
-        def backlog_cost(kind: str) -> Any:
-            return in_new_process(cost, log, kind, sources["join" in kind], new_topic(log), options.records)
 
-        backlog = alternate("backlog", {kind: partial(backlog_cost, kind) for kind in KINDS}, options.rounds)
-        count = round(options.seconds * LIVE_PER_S)
-        live = alternate("live", {kind: partial(live_cost, log, kind, count) for kind in KINDS}, 1)
-    write(options.json, {"records": options.records, "per_s": LIVE_PER_S, "backlog": backlog, "live": live})
+def main() -> int:
+    """Measure and report. With ``--check``, return 1 if a target is missed."""
+    options = parse_options()
+    names = [name for each in options.jobs for name in SETS.get(each, [each])]
+    with running_contenders(options.warm_ups, options.data, options.profile) as contenders:
+        results = {name: measure(contenders, name, options) for name in names}
+
+    jobs: dict[str, Any] = {
+        name: {"title": JOBS[name].title, "loads": loads} for name, loads in results.items()
+    }
+    write(options.json, {"per_s": LIVE_PER_S, "flink_version": on_flink.VERSION, "jobs": jobs})
+    missed = report(results)
+    for each in missed:
+        console.print(each)
+    return int(options.check and bool(missed))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

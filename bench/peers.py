@@ -7,6 +7,7 @@ results are checked.
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Callable
 from functools import partial
@@ -15,10 +16,11 @@ from typing import Any, Final
 from uuid import uuid4
 
 from _clicks import LATENESS_MS, PAGES, WINDOW_MS, clicks, start_pipeline
+from _job_worker import clocks, costs_since, timed
 from _report import arguments, write
 from _rounds import Metrics, Rounds, alternate, in_new_process
 from contenders import on_bytewax
-from pipeline import check, clocks, costs_since, timed, totals_of
+from pipeline import check, totals_of
 
 import raftlog
 from raftlog import Log
@@ -34,7 +36,7 @@ def on_raftlog(log: Log, source: str, sink: str, records: int, *, results: int) 
     """Run the README's pipeline, exactly once, until it has written this many results."""
     # Windows can close in later transactions than the last record. Without the wait for the results, the
     # clock would miss work that the other systems have done.
-    return timed(partial(start_pipeline, log, source, sink), records, results)
+    return timed(partial(start_pipeline, log, source, sink), os.getppid(), records, results)
 
 
 def run_bytewax(log: Log, source: str, sink: str, records: int, *, recovers: bool) -> Metrics:
@@ -72,9 +74,9 @@ def on_quix(log: Log, source: str, sink: str, records: int) -> Metrics:
 
     def tick(_: object) -> None:
         if not began:
-            began.extend(clocks())
+            began.extend(clocks(os.getppid()))
         if next(ticks) == 2 * records:  # each record passes both stages
-            measured.update(costs_since(records, *began))
+            measured.update(costs_since(records, os.getppid(), began))
             app.stop()
 
     with tempfile.TemporaryDirectory() as folder:

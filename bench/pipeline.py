@@ -7,13 +7,11 @@ broker runs in this one. The processor time of both is reported. All results of 
 from __future__ import annotations
 
 import multiprocessing
-import os
 import time
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 from statistics import median
 from typing import Any, Final
 from uuid import uuid4
@@ -27,18 +25,15 @@ from _clicks import (
     send_clicks,
     start_pipeline,
     steadily,
-    wait_for_records,
 )
+from _job_contenders import Contenders, running_contenders
 from _report import arguments, write
-from _rounds import Metrics, Rounds, alternate, in_new_process
+from _rounds import Metrics, Rounds, alternate
 from contenders import on_flink
 from contenders.base import cpu_seconds
-from state import rates
-from windows import CHECKPOINT_S
 
 import raftlog
 from raftlog import Log
-from raftlog.testing import LocalCluster
 
 STEADY_PER_S: Final = 200
 WINDOW_S: Final = 4.3
@@ -75,59 +70,6 @@ def new_topic(log: Log) -> str:
     """Create a topic, and return its name."""
     log.create_topic(name := uuid4().hex, PARTITIONS)
     return name
-
-
-def clocks() -> tuple[float, float, float]:
-    """Return a contender's processor time, the time, and the processor time of the broker in its parent."""
-    return time.process_time(), time.perf_counter(), cpu_seconds([os.getppid()])
-
-
-def costs_since(records: int, cpu: float, wall: float, broker_cpu: float) -> Metrics:
-    """Return a contender's rates, and the broker's time for each record, given an earlier :func:`clocks`."""
-    return rates(records, cpu, wall) | {"broker_us": (clocks()[2] - broker_cpu) / records * 1e6}
-
-
-def timed(start: Callable[..., Any], records: int, results: int = 0) -> Metrics:
-    """Time a pipeline from its first batch until it has committed these records and results."""
-    began: list[float] = []
-
-    def on_step(name: str) -> None:
-        if name == "polled" and not began:
-            began.extend(clocks())
-
-    wait_for_records(work := start(on_step=on_step), records, results=results)
-    measured = costs_since(records, *began)
-    work.stop()
-    return measured
-
-
-def catch_up(log: Log, records: int, source: str, sink: str) -> Metrics:
-    """Process a backlog with both stages at once, and then close the last windows."""
-    measured = timed(partial(start_pipeline, log, source, sink), records)
-    start_pipeline(log, source, sink, until="drain").wait()
-    return measured
-
-
-def compare_backlogs(
-    log: Log, flink: Callable[..., Metrics], records: int, rounds: int, warm_ups: int
-) -> Rounds:
-    """Run the pipeline on a backlog, in raftlog and in a warm Flink."""
-    send_clicks(log, source := new_topic(log), some := clicks(records))
-    expected = totals_of(some)
-
-    def run(contender: Callable[[str, str], Metrics]) -> Metrics:
-        measured = contender(source, sink := new_topic(log))
-        with log.consumer(sink, value_deserializer=raftlog.serde.json) as consumer:
-            check(list(consumer.records(until="end")), expected)
-        return measured
-
-    runs = {
-        "raftlog": partial(run, partial(in_new_process, catch_up, log, records)),
-        "flink": partial(run, flink),
-    }
-    for _ in range(warm_ups):
-        alternate("warm-up", {"flink": runs["flink"]}, 1)
-    return alternate("backlog", runs, rounds)
 
 
 def follow(log: Log, source: str, sink: str, pid: int, windows: int) -> Metrics:
@@ -170,8 +112,12 @@ def run_until_killed(log: Log, source: str, sink: str) -> None:
     start_pipeline(log, source, sink).wait()
 
 
-def compare_steady(log: Log, flink: Callable[..., Metrics], windows: int) -> Rounds:
-    """Run the pipeline at a steady rate. Flink comes last, because its job ends only with the JVM."""
+def compare_steady(contenders: Contenders, records: int, windows: int) -> Rounds:
+    """Run the pipeline at a steady rate. Flink comes last, because its job ends only with the JVM.
+
+    Flink uses the JVM that the backlog of ``records`` has warmed up.
+    """
+    log = contenders.runner.log
 
     def ours() -> Metrics:
         topics = new_topic(log), new_topic(log)
@@ -185,7 +131,7 @@ def compare_steady(log: Log, flink: Callable[..., Metrics], windows: int) -> Rou
 
     def theirs() -> Metrics:
         topics = new_topic(log), new_topic(log)
-        return follow(log, *topics, int(flink(*topics, "live")["pid"]), windows)
+        return follow(log, *topics, int(contenders.flink("readme", records)(*topics, "live")["pid"]), windows)
 
     return alternate("steady", {"raftlog": ours, "flink": theirs}, 1)
 
@@ -199,13 +145,11 @@ def main() -> None:
     parser.add_argument("--windows", type=int, default=10, help="how many to measure at the steady rate")
     options = parser.parse_args()
     figures = {"records": options.records, "per_s": STEADY_PER_S, "flink_version": on_flink.VERSION}
-    with LocalCluster(kafka=True) as cluster:
-        log = cluster.log
-        with on_flink.job("ClickJob", str(log.kafka_servers), options.records, CHECKPOINT_S) as flink:
-            figures["backlog"] = compare_backlogs(
-                log, flink, options.records, options.rounds, options.warm_ups
-            )
-            figures["steady"] = compare_steady(log, flink, options.windows)
+    with running_contenders(options.warm_ups) as contenders:
+        figures["backlog"] = contenders.backlog(
+            "readme", options.records, ("raftlog", "flink"), options.rounds
+        )
+        figures["steady"] = compare_steady(contenders, options.records, options.windows)
     write(options.json, figures)
 
 

@@ -1,6 +1,6 @@
 // java WindowJob SERVERS RECORDS CHECKPOINT_MS
 //
-// Sums the field "n" of JSON records for each key and minute, exactly once, in a Flink cluster inside this process.
+// Sums the field "user" of JSON records for each key and minute, exactly once, in a Flink cluster inside this process.
 // Each line of the standard input names a source and a sink topic. The program runs the job for it, and prints its rates
 // as JSON. All jobs share the JVM, so the later ones run compiled code.
 
@@ -69,9 +69,9 @@ public class WindowJob {
     return StreamExecutionEnvironment.createLocalEnvironment(1, options).enableCheckpointing(checkpointMs);
   }
 
-  static KafkaSource<Tuple2<String, Long>> source(
-      String servers, String sourceTopic, String group, Parse parse, boolean isLive) {
-    var source = KafkaSource.<Tuple2<String, Long>>builder()
+  static <T> KafkaSource<T> source(
+      String servers, String sourceTopic, String group, KafkaRecordDeserializationSchema<T> parse, boolean isLive) {
+    var source = KafkaSource.<T>builder()
         .setBootstrapServers(servers)
         .setTopics(sourceTopic)
         .setGroupId(group)
@@ -95,7 +95,7 @@ public class WindowJob {
     public void deserialize(ConsumerRecord<byte[], byte[]> record, Collector<Tuple2<String, Long>> out)
         throws IOException {
       var key = new String(record.key(), StandardCharsets.UTF_8);
-      out.collect(Tuple2.of(key, JSON.readTree(record.value()).get("n").asLong()));
+      out.collect(Tuple2.of(key, JSON.readTree(record.value()).get("user").asLong()));
     }
 
     public TypeInformation<Tuple2<String, Long>> getProducedType() {
@@ -103,13 +103,18 @@ public class WindowJob {
     }
   }
 
-  /** Measures the time from the first record to the last, like the Stopwatch in state.py. */
+  /** Measures the time from the first tick to the last, like the Stopwatch in state.py. */
   static class Stopwatch implements Serializable {
-    final long records;
+    final long records, ticks;
     long seen, beganNanos, beganCpuNanos, beganBrokerNanos;
 
     Stopwatch(long records) {
+      this(records, records);
+    }
+
+    Stopwatch(long records, long ticks) {
       this.records = records;
+      this.ticks = ticks;
     }
 
     void tick() {
@@ -117,7 +122,7 @@ public class WindowJob {
         beganCpuNanos = cpuNanos();
         beganBrokerNanos = brokerNanos();
         beganNanos = System.nanoTime();
-      } else if (seen == records) {
+      } else if (seen == ticks) {
         rates = Map.of(
             "per_s", records * 1e9 / (System.nanoTime() - beganNanos),
             "per_cpu_s", records * 1e9 / Math.max(cpuNanos() - beganCpuNanos, 1),

@@ -17,7 +17,7 @@ from contenders.base import Unavailable
 
 VERSION: Final = "2.3.0"
 POM: Final = Path(__file__).parents[1] / "flink.pom.xml"
-JOBS: Final = [Path(__file__).with_name(f"{name}.java") for name in ("WindowJob", "ClickJob")]
+JOBS: Final = [Path(__file__).with_name(f"{name}.java") for name in ("WindowJob", "ClickJob", "JoinJob")]
 JAVA_OPTIONS: Final = ("-Xms1g", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error")
 
 
