@@ -4,7 +4,8 @@ The plan is a pure function of the brokers, the current assignment and the size 
 goals, in order of priority. Each goal only chooses among the plans that satisfy the earlier ones.
 
 1. Every partition has its replication factor, and avoids lost or draining brokers if possible.
-2. The replicas of a partition are on different nodes, and are spread over zones.
+2. The replicas of a partition are on different nodes, have a majority off spot nodes, and are spread over
+   zones.
 3. The replica counts of any two brokers differ by at most one.
 4. Brokers hold about the same number of bytes, counting each partition at its recent peak. Partitions are
    swapped to close large gaps.
@@ -30,11 +31,13 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from itertools import product
 from math import ceil, inf
 from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.controller.room import BALANCE_USAGE_MAX, NEARLY_FULL_USAGE, REPAIR_USAGE_MAX, Room
 from raftlog.controller.topic_spread import TopicSpread
+from raftlog.raft.quorum import majority
 
 _CANDIDATES_MAX: Final = 16
 """The maximum number of partitions that the planner considers when it chooses one to move, and of brokers
@@ -79,6 +82,8 @@ class BrokerSummary:
     zone: str = ""
     state: BrokerState = BrokerState.ALIVE
     room: Room = field(default_factory=Room)
+    is_transient: bool = False
+    """True if the broker's node may be reclaimed at any time, like a spot instance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,9 +151,9 @@ class Plan(NamedTuple):
     """The partitions that need a new replica for which no broker has room, with the bytes that they need."""
 
 
-_Cost: TypeAlias = tuple[int, int]
-"""Measures how unevenly a partition's replicas are spread: the sum of the squared replica counts per node,
-and the same sum per zone.
+_Cost: TypeAlias = tuple[int, int, int]
+"""Measures how badly a partition's replicas are spread: the sum of the squared replica counts per node, the
+number of replicas too many on spot nodes, and the sum of the squared replica counts per zone.
 """
 _Load: TypeAlias = tuple[int, int, int]
 """The key by which brokers are sorted by load: (number of replicas, bytes, broker id)."""
@@ -161,6 +166,11 @@ class _Blocked:
     zones: set[str] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
     brokers: set[int] = field(default_factory=set)
+
+
+def _transient_replicas_max(factor: int) -> int:
+    """Return how many replicas may lie on spot nodes, so that a majority outlives all those nodes."""
+    return max(0, factor - majority(factor))
 
 
 class Planner:
@@ -221,6 +231,7 @@ class Planner:
             zone: {broker.node_id for broker in self._alive_brokers if broker.zone == zone}
             for zone in self._zones()
         }
+        self._transient_nodes = {broker.node_id for broker in self._brokers.values() if broker.is_transient}
         self._nodes_per_zone = {zone: len(nodes) for zone, nodes in nodes_of.items()}
         # This caches, for each number of replicas, the cost of the most even spread over nodes and zones that
         # is possible.
@@ -508,14 +519,20 @@ class Planner:
         nodes = Counter(self._brokers[broker_id].node_id for broker_id in others)
         zones = Counter(self._brokers[broker_id].zone for broker_id in others)
 
-        # Prefer a node without a replica, in the zones that have the fewest replicas of this partition.
-        # ``_sorted_broker_loads`` has (replicas, bytes, broker id), least loaded first, so the candidates are
-        # the emptiest brokers that qualify.
-        for replicas_in_zone in sorted({zones[zone] for zone in self._nodes_per_zone}):
+        factor = self._current_assignments[number].factor
+        is_spot_share_used = self._count_transient(others) >= _transient_replicas_max(factor)
+        avoided_nodes = self._transient_nodes if is_spot_share_used else set()
+
+        # Prefer a node without a replica, in the zones that have the fewest replicas of this partition. The
+        # avoided nodes are tried only after the others of all zones. ``_sorted_broker_loads`` has (replicas,
+        # bytes, broker id), least loaded first, so the candidates are the emptiest brokers that qualify.
+        zone_counts = sorted({zones[zone] for zone in self._nodes_per_zone})
+        for is_avoided, replicas_in_zone in product((False, True), zone_counts):
             suitable = (
                 broker.id
                 for broker in (self._brokers[broker_id] for _, _, broker_id in self._sorted_broker_loads)
                 if zones[broker.zone] == replicas_in_zone
+                and (broker.node_id in avoided_nodes) == is_avoided
                 and not nodes[broker.node_id]
                 and broker.id not in planned
                 and self._has_room(broker.id, number, usage_max)
@@ -529,8 +546,15 @@ class Planner:
             for _, _, broker_id in self._sorted_broker_loads
             if broker_id not in planned and self._has_room(broker_id, number, usage_max)
         )
-        best = min(free, key=lambda broker: (nodes[broker.node_id], zones[broker.zone]), default=None)
+        best = min(
+            free,
+            key=lambda broker: (nodes[broker.node_id], broker.node_id in avoided_nodes, zones[broker.zone]),
+            default=None,
+        )
         return None if best is None else best.id
+
+    def _count_transient(self, broker_ids: Iterable[int]) -> int:
+        return sum(self._brokers[broker_id].is_transient for broker_id in broker_ids)
 
     def _best_with_room(self, number: int, suitable: Iterable[int]) -> int | None:
         """Choose among these brokers, which are sorted by load. A broker that the replica would fill beyond
@@ -585,7 +609,9 @@ class Planner:
         sites = [self._brokers[broker_id] for broker_id in brokers]
         nodes = [broker.node_id for broker in sites]
         zones = [broker.zone for broker in sites]
-        return sum(map(nodes.count, nodes)), sum(map(zones.count, zones))
+        transient = sum(broker.is_transient for broker in sites) if self._transient_nodes else 0
+        excess = max(0, transient - _transient_replicas_max(len(sites)))
+        return sum(map(nodes.count, nodes)), excess, sum(map(zones.count, zones))
 
     def _cost_lower_bound(self, count: int) -> _Cost:
         """Return the best (lowest) unevenness score that ``count`` replicas of one partition could have.
@@ -605,16 +631,17 @@ class Planner:
         full, rest = divmod(count, nodes)
         node_cost = rest * (full + 1) ** 2 + (nodes - rest) * full**2
 
-        self._cost_lower_bounds[count] = node_cost, zone_cost
-        return node_cost, zone_cost
+        permanent_nodes = {broker.node_id for broker in self._alive_brokers} - self._transient_nodes
+        excess = max(0, min(count, nodes) - len(permanent_nodes) - _transient_replicas_max(count))
+
+        self._cost_lower_bounds[count] = node_cost, excess, zone_cost
+        return self._cost_lower_bounds[count]
 
     def _improve_spread(self, number: int) -> bool:
         """Move replicas of the partition for as long as that improves their spread over nodes and zones."""
         planned = self._planned_replicas[number]
         has_changed = False
-        while len(planned) > 1 and (cost := self._spread_cost(planned)) > self._cost_lower_bound(
-            len(planned)
-        ):
+        while planned and (cost := self._spread_cost(planned)) > self._cost_lower_bound(len(planned)):
             replacement = self._best_replacement(number, cost)
             if replacement is None:
                 break
@@ -828,7 +855,11 @@ class Planner:
     def _can_move_to_node(self, number: int, source: BrokerSummary, node_id: str) -> bool:
         if source.node_id == node_id:
             return True
-        nodes = [self._brokers[broker_id].node_id for broker_id in self._planned_replicas[number]]
+        planned = self._planned_replicas[number]
+        adds_transient = node_id in self._transient_nodes and not source.is_transient
+        if adds_transient and self._count_transient(planned) >= _transient_replicas_max(len(planned)):
+            return False
+        nodes = [self._brokers[broker_id].node_id for broker_id in planned]
         return nodes.count(node_id) <= nodes.count(source.node_id) - 1
 
     def _can_move_to_zone(self, number: int, source: BrokerSummary, zone: str) -> bool:

@@ -764,8 +764,16 @@ def plan_cluster(image: MetadataState, observed: ObservedCluster, states: Mappin
     """
     partitions = (partition for topic in image.topics.values() for partition in topic.partitions)
     rooms = find_room(observed.disk_usage, _moves_in_flight(partitions, observed.led))
+    transient_nodes = {node.id for node in observed.nodes.values() if node.is_transient}
     sites = [
-        BrokerSummary(broker_id, broker.node_id, broker.zone, states[broker_id], rooms.get(broker_id, Room()))
+        BrokerSummary(
+            broker_id,
+            broker.node_id,
+            broker.zone,
+            states[broker_id],
+            rooms.get(broker_id, Room()),
+            is_transient=broker.node_id in transient_nodes,
+        )
         for broker_id, broker in image.brokers.items()
     ]
     # While a broker may be back at any moment, do not move replicas for balance.

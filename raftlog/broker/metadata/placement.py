@@ -3,12 +3,13 @@
 The criteria are, in order of priority (later ones only break ties):
 
 1. Put a partition's replicas on distinct nodes, if there are enough. A node is the unit of failure.
-2. Spread the replicas over zones as evenly as possible.
-3. Prefer a broker whose disk has room, and then the broker with the fewest replicas. Within a zone, the
+2. Keep a majority of the replicas off spot nodes, because several of those often disappear at once.
+3. Spread the replicas over zones as evenly as possible.
+4. Prefer a broker whose disk has room, and then the broker with the fewest replicas. Within a zone, the
    replicas of other topics give a broker a head start of at most one.
-4. Among the next few candidates, prefer the broker that shares the fewest partitions with the brokers
+5. Among the next few candidates, prefer the broker that shares the fewest partitions with the brokers
    already chosen, so that the load of a failed broker is spread widely.
-5. Prefer the broker that was chosen least recently.
+6. Prefer the broker that was chosen least recently.
 
 Without that limit, a topic that is created while new brokers are being filled would get only those brokers.
 The controller would never spread it, because an uneven topic alone causes no move.
@@ -24,9 +25,10 @@ from bisect import insort
 from collections import deque
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftlog.errors import ConfigError, InvalidReplicationFactor
+from raftlog.raft.quorum import majority
 
 _CANDIDATES_COMPARED_MAX: Final = 6
 """The maximum number of a zone's least loaded brokers that are compared when placing one replica."""
@@ -46,6 +48,8 @@ class BrokerInfo:
     """The number of partitions for which this broker is the preferred leader."""
     has_room: bool = True
     """False if the broker's disk is nearly full."""
+    is_transient: bool = False
+    """True if the broker's node may be reclaimed at any time, like a spot instance."""
 
 
 def choose_fallback_brokers(
@@ -109,7 +113,7 @@ def place_replicas(
         )
 
     ranked = sorted(brokers, key=lambda broker: broker.id)
-    queues = _ZoneQueues(ranked)
+    queues = _PoolQueues(ranked)
     placement = [queues.take(replication_factor) for _ in range(partitions)]
     leaders_max = min(broker.leaders for broker in ranked) + 1
     _choose_leaders(placement, {broker.id: min(broker.leaders, leaders_max) for broker in ranked})
@@ -129,19 +133,27 @@ def _initial_loads(brokers: Sequence[BrokerInfo]) -> list[int]:
     return loads
 
 
-class _ZoneQueues:
-    """The brokers of each zone, in the order in which they should receive replicas."""
+class _Pool(NamedTuple):
+    """Identifies the spot nodes or the permanent nodes of one zone."""
+
+    zone: str
+    is_transient: bool
+
+
+class _PoolQueues:
+    """The brokers of each pool, in the order in which they should receive replicas."""
 
     def __init__(self, brokers: Sequence[BrokerInfo]) -> None:
-        self._zones: dict[str, list[tuple[int, int, int, str]]] = {}
-        """For each zone, a sorted list of (load, when last chosen, broker id, node id)."""
+        self._pools: dict[_Pool, list[tuple[int, int, int, str]]] = {}
+        """For each pool, a sorted list of (load, when last chosen, broker id, node id)."""
         # Among brokers with the same load, those with fewer replicas come first. Without this order, every
         # small topic would go to the lowest broker ids.
         emptiest_first = sorted(brokers, key=lambda broker: broker.replicas)
         loads = _initial_loads(emptiest_first)
         for last_chosen, (broker, load) in enumerate(zip(emptiest_first, loads, strict=True)):
-            self._zones.setdefault(broker.zone, []).append((load, last_chosen, broker.id, broker.node_id))
-        for queue in self._zones.values():
+            pool = _Pool(broker.zone, broker.is_transient)
+            self._pools.setdefault(pool, []).append((load, last_chosen, broker.id, broker.node_id))
+        for queue in self._pools.values():
             queue.sort()
         self._choice_count = len(brokers)
         self._shared_partitions: dict[int, dict[int, int]] = {broker.id: {} for broker in brokers}
@@ -155,13 +167,15 @@ class _ZoneQueues:
         nodes: list[str] = []
         zones: list[str] = []
         requeued = []
+        transient_left = count - majority(count)
 
         for _ in range(count):
-            zone, position = self._find_best(chosen, nodes, zones)
-            # Each zone's queue is sorted by (load, when last chosen, broker id, node id).
-            load, _, broker_id, node_id = self._zones[zone].pop(position)
+            pool, position = self._find_best(chosen, nodes, zones, avoids_transient=transient_left <= 0)
+            transient_left -= pool.is_transient
+            # Each pool's queue is sorted by (load, when last chosen, broker id, node id).
+            load, _, broker_id, node_id = self._pools[pool].pop(position)
             self._choice_count += 1
-            requeued.append((zone, (load + 1, self._choice_count, broker_id, node_id)))
+            requeued.append((pool, (load + 1, self._choice_count, broker_id, node_id)))
 
             # Count the partitions that each pair of brokers shares, so that later partitions prefer other
             # pairs.
@@ -172,39 +186,40 @@ class _ZoneQueues:
 
             chosen.append(broker_id)
             nodes.append(node_id)
-            zones.append(zone)
+            zones.append(pool.zone)
 
         # The chosen brokers return to their queues only now, so that none is chosen twice for this partition.
-        for zone, entry in requeued:
-            insort(self._zones[zone], entry)
+        for pool, entry in requeued:
+            insort(self._pools[pool], entry)
         return chosen
 
-    def _find_best(self, chosen: list[int], nodes: list[str], zones: list[str]) -> tuple[str, int]:
-        """Return the zone and queue position of the best next broker, given a partition's choices so far.
+    def _find_best(
+        self, chosen: list[int], nodes: list[str], zones: list[str], *, avoids_transient: bool
+    ) -> tuple[_Pool, int]:
+        """Return the pool and queue position of the best next broker, given a partition's choices so far.
 
         Args:
             chosen: The brokers that the partition has so far.
             nodes: The nodes of those brokers.
             zones: The zones of those brokers.
+            avoids_transient: True if one more replica on a spot node would leave no majority on the others.
         """
-        best_place: tuple[str, int] | None = None
-        best_cost: tuple[int, int, int, int, int] | None = None
+        best_place: tuple[_Pool, int] | None = None
+        best_cost: tuple[int, bool, int, int, int, int] | None = None
         # Once the best broker so far is on a node that the partition does not use yet, only a broker with the
-        # same or a lower (replicas in the zone, load) can beat it. This is that pair, which cuts the search
-        # short.
-        best_zone_count_and_load: tuple[int, int] | None = None
+        # same or a lower (is avoided, replicas in the zone, load) can beat it. This is that tuple, which cuts
+        # the search short.
+        bound: tuple[bool, int, int] | None = None
 
-        for zone, queue in self._zones.items():
-            replicas_in_zone = zones.count(zone)
-            # Only the first few brokers on unused nodes are compared in each zone, so that the search does
+        for pool, queue in self._pools.items():
+            replicas_in_zone = zones.count(pool.zone)
+            is_avoided = avoids_transient and pool.is_transient
+            # Only the first few brokers on unused nodes are compared in each pool, so that the search does
             # not get slower with more brokers.
             compared = 0
             for position, (load, last_chosen, broker_id, node_id) in enumerate(queue):
-                if (
-                    best_zone_count_and_load is not None
-                    and (replicas_in_zone, load) > best_zone_count_and_load
-                ):
-                    break  # The queue is sorted by load, so no later broker of this zone can win either.
+                if bound is not None and (is_avoided, replicas_in_zone, load) > bound:
+                    break  # The queue is sorted by load, so no later broker of this pool can win either.
 
                 replicas_on_node = nodes.count(node_id)
                 shared_with = self._shared_partitions[broker_id]
@@ -212,18 +227,18 @@ class _ZoneQueues:
                 for other in chosen:
                     shared_partitions += shared_with.get(other, 0)
 
-                # These are the module's five criteria, in order of priority, and the lowest cost wins. This
+                # These are the module's six criteria, in order of priority, and the lowest cost wins. This
                 # loop runs for every replica of a topic, so the cost is a plain tuple.
-                cost = replicas_on_node, replicas_in_zone, load, shared_partitions, last_chosen
+                cost = replicas_on_node, is_avoided, replicas_in_zone, load, shared_partitions, last_chosen
                 if best_cost is None or cost < best_cost:
                     best_cost = cost
-                    best_place = zone, position
+                    best_place = pool, position
                     if replicas_on_node == 0:
-                        best_zone_count_and_load = replicas_in_zone, load
+                        bound = is_avoided, replicas_in_zone, load
 
                 if replicas_on_node == 0:
                     compared += 1
-                    # No later broker of this zone can beat one that shares neither a node nor a partition.
+                    # No later broker of this pool can beat one that shares neither a node nor a partition.
                     if shared_partitions == 0 or compared == _CANDIDATES_COMPARED_MAX:
                         break
 
