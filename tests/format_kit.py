@@ -11,7 +11,7 @@ import msgspec
 from raftlog.archive import cuts, log_salvage, point_settings
 from raftlog.state import groups, metadata_commands, partition, transactions
 from raftlog.state.command import CommandCodec
-from raftlog.storage import identity, manifest, scrubber, snapshot_file
+from raftlog.storage import identity, manifest, scrubber, snapshot_file, witnessed
 from raftlog.storage.repair import missing_records
 from raftlog.storage.segments import index
 
@@ -27,6 +27,7 @@ FILES: Final[dict[str, tuple[Any, type]]] = {
     "MANIFEST": (manifest, manifest.Manifest),
     "MISSING": (missing_records, missing_records._Missing),
     "SCRUB": (scrubber, scrubber._Progress),
+    "WITNESSED": (witnessed, witnessed.Witnessed),
     "`.snap`": (snapshot_file, snapshot_file.LogSnapshot),
     "`.idx`, first part": (index, index.SegmentSummary),
     "a cut": (cuts, cuts.Cut),

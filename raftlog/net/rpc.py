@@ -1079,6 +1079,8 @@ class Addresses(Struct, frozen=True):
     """
     pod: tuple[str, str] | None = None
     """The sender's pod and worker group. Only the first message on a connection has them."""
+    your_incarnation: int = 0
+    """The incarnation (broker epoch) in which the recipient has reported ``your_journal_synced``."""
 
     api: ClassVar[int] = 30
 

@@ -49,6 +49,8 @@ class OfflineStore:
             :mod:`raftlog.storage.recovery.lost_writes`).
         synced_ends: The index of the last entry of each replica that cannot have lost an acknowledged entry,
             by id. It includes the replicas that ``metadata_only`` skips.
+        journal_end: The highest position up to which the journal (WAL) can have been synced, or None if that
+            is unknown.
     """
 
     identity: Identity
@@ -56,6 +58,7 @@ class OfflineStore:
     unusable: dict[int, UnusableReplica] = field(default_factory=dict)
     amnesiac: frozenset[int] = frozenset()
     synced_ends: dict[int, int] = field(default_factory=dict)
+    journal_end: int | None = None
 
 
 async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineStore:
@@ -112,7 +115,12 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
         if replica_id not in unreliable
     }
     return OfflineStore(
-        identity=identity, replicas=intact, unusable=unusable, amnesiac=amnesiac, synced_ends=synced_ends
+        identity=identity,
+        replicas=intact,
+        unusable=unusable,
+        amnesiac=amnesiac,
+        synced_ends=synced_ends,
+        journal_end=directory.synced_end_max(manifest),
     )
 
 

@@ -21,7 +21,6 @@ from raftlog.storage.disk import Disk, ReadableFile
 from raftlog.storage.disk_space import DiskSpace
 from raftlog.storage.flusher import Flusher
 from raftlog.storage.journal.confirmed import recall_confirmed
-from raftlog.storage.journal.format import SYNC_MARK_BYTES
 from raftlog.storage.journal.journal import Done, Journal
 from raftlog.storage.journal.replay import UnrecoveredReplica
 from raftlog.storage.journal.scan import JournalScan
@@ -95,6 +94,8 @@ class BrokerStore:
         """The highest position up to which an earlier process can have synced this directory's journal (WAL),
         or None if that is unknown.
         """
+        self.may_have_cut_journal = False
+        """True if the journal (WAL) may now be shorter than an earlier process had synced it."""
 
         self._disk = disk
         self._config = config
@@ -527,12 +528,8 @@ class BrokerStore:
         # been synced, and otherwise 0. The manifest keeps it until this start has finished, in case that is
         # interrupted.
         dropped_end = scan.dropped_end or manifest.dropped_end
-        # ``recovered_position`` is compared with what other brokers remember of this journal, to detect a
-        # start on an old copy of the directory. It stays unknown if an earlier start has dropped a damaged
-        # end, because the journal is then shorter than it once was, and the replicas already know that.
-        if not (manifest.doubtful or manifest.dropped_end):
-            # Allow for a final SYNC_MARK, whose loss is harmless.
-            self.recovered_position = max(scan.end, scan.write_end) + SYNC_MARK_BYTES
+        self.recovered_position = directory.synced_end_max(manifest)
+        self.may_have_cut_journal = bool(manifest.doubtful or dropped_end)
         self._suspect_replicas = await find_losses(self._disk, manifest, directory)
 
         await self._open_logs(manifest, directory)

@@ -28,7 +28,7 @@ from raftlog.broker.bootstrap.founding import (
     startable_brokers,
 )
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
-from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest, read_metadata_log
+from raftlog.broker.bootstrap.metadata_logs import MetadataLog, check_no_old_copies, newest, read_metadata_log
 from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade_error
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
@@ -196,8 +196,13 @@ class LocalCluster:
         if needs_consent_to_upgrade(filter(None, identities.values())) and not self._upgrade:
             raise upgrade_error("local", str(self.data_dir))
 
-        logs = [await self._metadata_log(broker_id) for broker_id, identity in identities.items() if identity]
-        newest_log = newest(logs)
+        logs = {
+            broker_id: await self._metadata_log(broker_id)
+            for broker_id, identity in identities.items()
+            if identity
+        }
+        check_no_old_copies(logs, str(self.data_dir))
+        newest_log = newest(logs.values())
         # The newest metadata log lists the brokers that were removed from the cluster, which stay down.
         removed = () if newest_log is None else newest_log.left
         return [

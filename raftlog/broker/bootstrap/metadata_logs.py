@@ -16,13 +16,13 @@ forever for votes. The only I/O in this module is reading the logs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
 from raftlog.broker.metadata.metadata_replica import metadata_spec
 from raftlog.broker.replication.timelines import lacks_timeline_start
-from raftlog.errors import IncompatibleVersion, RaftlogError
+from raftlog.errors import DataDirError, IncompatibleVersion, RaftlogError
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.quorum import VoteResult, is_voter, vote_result, voter_ids
 from raftlog.raft.types import ConfState
@@ -32,6 +32,7 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.offline import entries_above, read_offline
 from raftlog.storage.recovery.replicas import RecoveredReplica
+from raftlog.storage.witnessed import WITNESSED_PATH, JournalPosition, Witnessed, load_witnessed
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -69,6 +70,10 @@ class MetadataLog(msgspec.Struct, frozen=True):
     """The URL that the cluster had before ``archive``. It is empty if there was none, or if a snapshot has
     replaced the log entry of the move.
     """
+    journal_end: int | None = None
+    """The highest position up to which the disk's journal (WAL) can have been synced, if that is known."""
+    witnessed: Witnessed = Witnessed()
+    """How far the other brokers had synced their journals, as far as this disk knows."""
 
     @property
     def voters(self) -> list[int]:
@@ -101,12 +106,43 @@ async def read_metadata_log(disk: Disk) -> MetadataLog:
             return MetadataLog(identity.metadata_replica)
         log = await _summarise_replica(disk, identity, replica)
         is_amnesiac = identity.metadata_replica in store.amnesiac
-        return msgspec.structs.replace(log, is_amnesiac=is_amnesiac, synced_ends=store.synced_ends)
+        return msgspec.structs.replace(
+            log,
+            is_amnesiac=is_amnesiac,
+            synced_ends=store.synced_ends,
+            journal_end=store.journal_end,
+            witnessed=await load_witnessed(disk),
+        )
     except IncompatibleVersion:
         raise
     except (RaftlogError, OSError) as error:
         logger.warning("the metadata of broker %d cannot be read yet: %s", identity.broker_id, error)
         return MetadataLog(identity.metadata_replica)
+
+
+def check_no_old_copies(logs: Mapping[int, MetadataLog], data_dir: str) -> None:
+    """Raise DataDirError if one broker's disk shows that another is an old copy, such as a disk snapshot.
+
+    Such a copy and a broker that is behind could outvote the current disk, and lose acknowledged records.
+
+    Args:
+        logs: What was read from the disks of a stopped cluster, by broker id.
+        data_dir: The cluster's data directory.
+    """
+    newest_log = newest(logs.values())
+    removed = () if newest_log is None else newest_log.left
+    for broker_id, log in sorted(logs.items()):
+        for witness_id, witness in sorted(logs.items()):
+            position = witness.witnessed.positions.get(broker_id, JournalPosition())
+            if broker_id not in removed and log.witnessed.is_contradicted_by(position, log.journal_end):
+                raise DataDirError(
+                    f"the folder broker-{broker_id} in {data_dir} lacks writes that its broker had reported "
+                    f"to broker {witness_id} as synced, so it is probably an old snapshot or copy, and using "
+                    "it could lose acknowledged records",
+                    hint="move that folder away and start again, so that its data is copied from the other "
+                    "brokers; only if all folders are copies and no newer data is left, delete the file "
+                    f"{WITNESSED_PATH} in each of them instead",
+                )
 
 
 async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredReplica | None) -> MetadataLog:

@@ -18,6 +18,7 @@ from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.broker.replication.old_copies import OldCopyDetector
 from raftlog.broker.replication.peers import Address, Peers
 from raftlog.net.rpc import Addresses, BrokerLeaderships
+from raftlog.storage.witnessed import JournalPosition
 
 _BATCH_DELAY_S: Final = 0.02
 _BATCH_DELAY_PER_BROKER_S: Final = 0.002
@@ -78,7 +79,9 @@ class Gossip:
 
     def heard(self, broker_id: int, incarnation: int, message: Addresses) -> None:
         """Handle an update about addresses and leaders from another broker."""
-        self._old_copies.check(broker_id, message.your_journal_synced)
+        self._old_copies.check(
+            broker_id, JournalPosition(message.your_incarnation, message.your_journal_synced)
+        )
         if message.pod is not None:
             self.pods[broker_id] = message.pod
 
@@ -100,7 +103,13 @@ class Gossip:
         """Send a newly connected broker all the addresses and leaders that it may have missed."""
         reminder = self._old_copies.reminder_for(broker_id)
         self._peers.tell(
-            broker_id, Addresses(self._peers.addresses, your_journal_synced=reminder, pod=self._own_pod)
+            broker_id,
+            Addresses(
+                self._peers.addresses,
+                your_journal_synced=reminder.synced,
+                pod=self._own_pod,
+                your_incarnation=reminder.incarnation,
+            ),
         )
 
         if self._leaders.is_listening_for_kafka:

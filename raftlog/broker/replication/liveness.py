@@ -45,6 +45,7 @@ from raftlog.net.rpc import BrokerHeartbeat
 from raftlog.raft.node import NEVER
 from raftlog.raft.types import Role
 from raftlog.storage.store import BrokerStore
+from raftlog.storage.witnessed import JournalPosition
 
 _TIME_SLICE_S: Final = 0.01
 """The time slice for ticking replicas. When it is used up, the event loop reads incoming messages before the
@@ -524,7 +525,7 @@ class BrokerLiveness:
             self.full_peers.discard(broker_id)
         # Remember how far the peer's journal is synced. If the peer later starts on an old copy of its disk,
         # this position reveals that.
-        self._old_copies.remember(broker_id, message.journal_synced)
+        self._old_copies.remember(broker_id, JournalPosition(incarnation, message.journal_synced))
         peer.is_transient = message.is_transient
         peer.record_progress(message, step_ms=2 * self._heartbeat_ms)
 

@@ -24,6 +24,7 @@ from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.journal.confirmed import Confirmed
+from raftlog.storage.journal.format import SYNC_MARK_BYTES
 from raftlog.storage.journal.replay import (
     JournaledEntry,
     ReferencedFrames,
@@ -94,6 +95,18 @@ class RecoveredDirectory:
     """
     last_indexes: dict[int, int]
     """The index of the last entry of each replica in the journal (WAL), by replica id."""
+
+    def synced_end_max(self, manifest: Manifest) -> int | None:
+        """Return the highest position up to which an earlier process can have synced the journal (WAL).
+
+        Other brokers' memory of the journal is compared with this position, to detect an old copy of the
+        directory. The result is None if an earlier start has dropped a damaged end, because the journal is
+        then shorter than it once was, and the replicas already know that.
+        """
+        if manifest.doubtful or manifest.dropped_end:
+            return None
+        # Allow for a final SYNC_MARK, whose loss is harmless.
+        return max(self.scan.end, self.scan.write_end) + SYNC_MARK_BYTES
 
 
 async def recover_directory(

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.errors import DamagedData
+from raftlog.broker.bootstrap.metadata_logs import check_no_old_copies, read_metadata_log
+from raftlog.broker.replication.old_copies import SAVE_INTERVAL_S
+from raftlog.errors import DamagedData, DataDirError
+from raftlog.storage.witnessed import WITNESSED_PATH, JournalPosition, Witnessed
 from tests.broker.host_kit import Host
 
 
@@ -85,3 +88,68 @@ def test_a_backup_of_the_whole_cluster_can_be_restored() -> None:
     assert not any(broker.failed.done() for broker in cluster.brokers.values())
     assert host.leader_id is not None
     host.close()
+
+
+def check_disks(cluster, *broker_ids: int) -> None:
+    """Compare copies of these disks, as a start of the cluster does."""
+    logs = {each: cluster.run(read_metadata_log(cluster.disks[each].copy())) for each in broker_ids}
+    check_no_old_copies(logs, "/data")
+
+
+@pytest.mark.quick_cases("stop")
+@pytest.mark.parametrize("end", ["stop", "crash"])
+def test_an_old_copy_cannot_outvote_the_current_disk_after_all_brokers_have_restarted(end: str) -> None:
+    host = run_without_invariants(1)
+    cluster, current, (behind, restored) = host.cluster, host.leader_id, host.followers()
+    copy = cluster.disks[restored].copy()
+    cluster.stop_broker(behind)
+    host.produce(20)
+    host.loop.run_for(1.0 if end == "stop" else SAVE_INTERVAL_S + 1.0)
+    for each in (restored, current):
+        (cluster.stop_broker if end == "stop" else cluster.cut_power)(each)
+    check_disks(cluster, 0, 1, 2)
+
+    cluster.disks[restored] = copy
+    with pytest.raises(DataDirError, match=f"broker-{restored} in /data .*move that folder away"):
+        check_disks(cluster, 0, 1, 2)
+
+    check_disks(cluster, behind, current)
+    cluster.start_broker(behind)
+    cluster.start_broker(current)
+    assert len(host.consume()) == 25
+
+    # The copy is also rejected if its node joins later.
+    cluster.start_broker(restored)
+    host.wait(cluster.brokers[restored].failed.done)
+    host.close()
+
+
+@pytest.mark.slow
+def test_snapshots_of_different_moments_start_once_their_witness_files_are_deleted() -> None:
+    host = run_without_invariants(2)
+    cluster = host.cluster
+    snapshots = {}
+    for each in range(3):
+        snapshots[each] = cluster.disks[each].copy()
+        host.produce(5)
+        host.loop.run_for(SAVE_INTERVAL_S + 1.0)
+    for each in range(3):
+        cluster.kill_broker(each)
+    cluster.disks.update(snapshots)
+    with pytest.raises(DataDirError, match="delete the file WITNESSED"):
+        check_disks(cluster, 0, 1, 2)
+
+    for disk in snapshots.values():
+        cluster.run(disk.remove(WITNESSED_PATH))
+    check_disks(cluster, 0, 1, 2)
+    cluster.start_all()
+    assert len(host.consume()) >= 10
+    assert not any(broker.failed.done() for broker in cluster.brokers.values())
+    host.close()
+
+
+def test_a_position_from_before_a_known_loss_proves_nothing() -> None:
+    witnessed = Witnessed(shortened_in=5)
+    assert not witnessed.is_contradicted_by(JournalPosition(4, 900), journal_end=800)
+    assert witnessed.is_contradicted_by(JournalPosition(5, 900), journal_end=800)
+    assert not witnessed.is_contradicted_by(JournalPosition(5, 800), journal_end=800)
