@@ -282,7 +282,9 @@ class NoRay(NotRunning):
 
 
 class AlreadyRunning(RaftlogError):
-    """A new cluster was requested, but a cluster with this name is already running. Nothing was changed."""
+    """A cluster with this name is already running, but is not new or lacks the requested data directory or
+    archive. Nothing was changed.
+    """
 
     hint = "shut it down first, or give the new cluster another name"
 

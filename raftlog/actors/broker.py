@@ -35,6 +35,7 @@ from raftlog.actors.node_drain import wait_until_node_stops
 from raftlog.actors.node_settings import settings_on_node
 from raftlog.actors.options import NAMESPACE, Actor, broker_name
 from raftlog.actors.own_session import enter_own_session
+from raftlog.actors.volatile_storage import Storage, storage_of
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.archive.open_bucket import open_bucket
@@ -121,6 +122,10 @@ class NodeProbe(msgspec.Struct, frozen=True):
     """
     is_inaccessible: bool = False
     """True if the reason in ``unsafe`` is that the directory cannot be read or written."""
+    storage: Storage = Storage.DISK
+    """The kind of storage that holds the data directory."""
+    hostname: str = ""
+    """The name of the node's machine or container. Several Ray nodes can share one."""
 
 
 def broker_folder(data_dir: str, broker_id: int) -> Path:
@@ -179,6 +184,8 @@ def probe_here(data_dir: str, cluster: str) -> NodeProbe:
         known=known,
         unsafe=access_problem or check_location(data_dir),
         is_inaccessible=bool(access_problem),
+        storage=storage_of(folder),
+        hostname=socket.gethostname(),
     )
 
 

@@ -63,7 +63,7 @@ from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin
 from raftlog.actors.ray_internals import was_actor_restarted as _was_restarted
 from raftlog.actors.start_error import StartError
-from raftlog.actors.start_records import dropped_options_warning, read_newest
+from raftlog.actors.start_records import StartRecord, dropped_options_warning, read_newest
 from raftlog.actors.start_status import FailedAttempt, StartStatus
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts, newest_readable_cut
@@ -133,6 +133,8 @@ class ClusterHost:
         """Maps each broker id to the node that held its data when the cluster was started."""
         self._is_bootstrapping = False
         self._is_upgrading = False
+        self._kept_options: dict[str, object] = {}
+        """The options that this start has kept from the previous one."""
         self._archive = ClusterArchive(self._processes)
         # ``_origin`` tells users how the cluster was started. This placeholder is replaced after the start.
         self._origin = Origin("", spec.data_dir)
@@ -233,6 +235,12 @@ class ClusterHost:
         """Wait until the cluster is running, and return how it was started."""
         await shield(self._start_task)
         return self._origin
+
+    async def archive(self) -> str:
+        """Wait until the cluster is running, and return the URL of its archive, or "" if it has none."""
+        await shield(self._start_task)
+        # A cluster keeps its archive even if its start has not named it.
+        return str(self._processes.spec.config.get("archive") or await self._committed_archive_url())
 
     async def pid(self) -> int:
         """Return the id of this actor's process."""
@@ -409,6 +417,7 @@ class ClusterHost:
         user_warnings: list[str] = []
         if running:
             self._take_plan_from(running, nodes)
+            await self._keep_options_of_running_brokers()
         else:
             recorded_dirs, user_warnings = await self._prepare_disks(nodes, archive)
         assert processes.plan is not None, "both ways to start determine the plan"
@@ -440,6 +449,7 @@ class ClusterHost:
             # In a large Ray cluster, this is the number of nodes with brokers and the number of all nodes. It
             # is None if the user has fixed the number of brokers.
             share=self._share_of_nodes(len(nodes)),
+            kept_options=[f"{name}={value}" for name, value in self._kept_options.items()],
         )
         self._log_start()
         self._start_background_tasks(client, has_adopted=bool(running))
@@ -650,7 +660,7 @@ class ClusterHost:
         )
 
     async def _compare_with_last_start(self, plan: ClusterPlan) -> list[str]:
-        """Return a warning if this start drops options that the previous one had.
+        """Keep the options of the previous start, and return a warning if an options file drops any.
 
         Raises:
             NotRunning: The cluster was shut down on purpose, and no user has requested this start.
@@ -666,8 +676,25 @@ class ClusterHost:
                 hint=f"start it with {shell_command('raftlog start', cluster=spec.name)}",
                 is_shut_down=True,
             )
-        warning = dropped_options_warning(last.options, spec.given_options(), spec.name)
+        self._keep_options(last)
+        warning = dropped_options_warning(last.options, self._processes.spec.given_options(), spec.name)
         return [warning] if warning else []
+
+    async def _keep_options_of_running_brokers(self) -> None:
+        """Keep the options that an earlier metadata actor has kept, which this actor's arguments lack."""
+        spec = self._processes.spec
+        plan = self._processes.plan
+        assert plan is not None, "the running brokers have provided the plan"
+        if spec.keeps_previous and not spec.ephemeral:
+            node_ids = {node.node_id for node in self._node_of_broker.values()}
+            if last := await read_newest(node_ids, spec.data_dir, plan.cluster_id):
+                self._keep_options(last)
+
+    def _keep_options(self, last: StartRecord) -> None:
+        if kept := self._processes.spec.options_to_keep(last.options):
+            self._processes.keep_options(kept)
+            self._kept_options |= kept
+            self._broker_nodes = BrokerNodes(self._processes)  # The options include the reservations.
 
     async def _check_no_data_on_excluded_nodes(self) -> None:
         """Raise ConfigError if the cluster seems new only because the label selector hides its nodes."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import socket
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from math import ceil
@@ -13,13 +14,14 @@ from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.data_dirs import restore_command
 from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.volatile_storage import Storage
 from raftlog.broker.bootstrap.founding import (
     FoundingPlan,
     choose_plan,
     interrupted_restore_plan,
     startable_brokers,
 )
-from raftlog.broker.bootstrap.metadata_logs import MetadataLog, can_elect, newest
+from raftlog.broker.bootstrap.metadata_logs import MetadataLog, can_elect, check_no_old_copies, newest
 from raftlog.controller.reconcile import Node
 from raftlog.controller.sizing import baseline_broker_count, choose_nodes, eligible_nodes
 from raftlog.errors import ConfigError, DataDirError, DataNotFound, DataNotNew, ForeignDataDir
@@ -112,8 +114,11 @@ def plan_cluster(
     )
 
     _check_majority(spec, plan, identities, assigned=assigned, logs=logs)
+    check_no_old_copies(logs, spec.data_dir)
     if needs_bootstrap:
         _check_safe_for_new_data(probes, assigned.values())
+        if spec.is_usual:
+            _check_durable(spec, probes, assigned.values())
     return ClusterPlan(plan, assigned, needs_bootstrap, tuple(logs.values()))
 
 
@@ -218,6 +223,23 @@ def _check_safe_for_new_data(probes: Iterable[NodeProbe], nodes: Iterable[RayNod
     for probe in probes:
         if probe.unsafe and probe.node_id in node_ids:
             raise ConfigError(probe.unsafe, hint="specify an absolute path on a disk that outlives the job")
+
+
+def _check_durable(spec: ClusterSpec, probes: Collection[NodeProbe], nodes: Iterable[RayNode]) -> None:
+    """Raise ConfigError if the default directory would not keep a new cluster's data on these nodes."""
+    # This code runs on the head, which has no probe if it runs no broker.
+    hostnames = {socket.gethostname(), *(probe.hostname for probe in probes)}
+    # A first trial in a single container may use the container's layer, which lasts as long as the trial.
+    accepted = {Storage.DISK, Storage.CONTAINER} if len(hostnames) == 1 else {Storage.DISK}
+    node_ids = {node.node_id for node in nodes}
+    for probe in probes:
+        if probe.node_id in node_ids and probe.storage not in accepted:
+            raise ConfigError(
+                f"cannot create cluster {spec.name!r} in the default directory: {spec.data_dir} on "
+                f"{probe.hostname} is {probe.storage.value}",
+                hint="pass data_dir (--data-dir) with a directory on a persistent disk or volume, or "
+                "ephemeral=True (--ephemeral) if the data may be lost",
+            )
 
 
 def data_not_arrived(spec: ClusterSpec) -> DataNotFound:

@@ -109,6 +109,7 @@ def restarted_spec(running: ClusterSpec, requested: ClusterSpec, archive_in_use:
         # of adopting those of the running brokers.
         recover_only=True,
         overrides_brokers=True,
+        keeps_previous=False,  # ``requested`` has all options.
     )
 
 
@@ -341,6 +342,7 @@ class RollingRestart:
             previous.without_one_time_options(),
             recover_only=True,
             overrides_brokers=True,
+            keeps_previous=False,
             asked_by=uuid.uuid4().hex,
         )
         self._replace_metadata_actor(restored, failing_broker=broker_id)

@@ -128,7 +128,8 @@ def start(
     Pass an absolute path if you connect through Ray Client, or run in a Ray job with a working_dir, which Ray
     may delete. Through Ray Client, the default is the head's data directory.
 
-    While an ephemeral cluster runs, starting one of the same name with a data directory or an archive fails.
+    Without an options file, the cluster keeps the options of its previous start that you do not give. The
+    command fails if the cluster is already running with another data directory or archive than you give.
     """
     if tls not in (None, "auto"):
         raise ConfigError(f"--tls must be 'auto', got {tls}")

@@ -336,27 +336,3 @@ def test_watching_the_archive_does_not_count_against_the_timeout_of_a_start(
     monkeypatch.setattr(discovery, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     with nullcontext() if is_started else pytest.raises(RequestTimeout, match="120 s"):
         assert launch._wait_for_cluster(actor, spec)[0] == "started"
-
-
-@pytest.mark.parametrize(
-    ("variable", "running_dir", "warns"),
-    [
-        ("/mine", "/theirs", True),
-        ("/mine", "/mine", False),
-        ("/mine", "$MINE", False),
-        (None, "/theirs", False),
-    ],
-)
-def test_joining_a_cluster_with_another_data_dir_variable_warns(
-    monkeypatch, caplog, variable, running_dir, warns
-):
-    from raftlog.actors.broker_processes import ClusterSpec
-
-    monkeypatch.setenv("MINE", "/mine")
-    monkeypatch.delenv("RAFTLOG_DATA_DIR", raising=False)
-    if variable is not None:
-        monkeypatch.setenv("RAFTLOG_DATA_DIR", variable)
-
-    spec = ClusterSpec("default", None, "/mine")
-    launch._warn_of_ignored_directory(spec, ClusterSpec("default", None, running_dir), "/mine")
-    assert ("RAFTLOG_DATA_DIR is /mine" in caplog.text) == warns
