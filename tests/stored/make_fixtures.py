@@ -2,7 +2,7 @@
 
 ::
 
-    python -m tests.stored.make_fixtures COMMIT [stopped] [killed] [ray]
+    python -m tests.stored.make_fixtures COMMIT [stopped] [killed] [regrouped] [ray]
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 DATA = Path(__file__).parent / "data"
-KINDS = ("stopped", "killed", "ray")
+KINDS = ("stopped", "killed", "regrouped", "ray")
 
 
 def extract_code(commit: str, folder: Path) -> None:

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 import raftlog
 from raftlog.cli.main import app
-from tests.stored.features import archive, features_of
+from tests.stored.features import archive, features_of, regrouped
 from tests.stored.fixture import ARCHIVE_LEVEL, Manifest, values
 from tests.stored.stored_kit import levels_with, open_cluster, restore_from_archive, unpacked
 
@@ -20,6 +20,7 @@ ARCHIVE_LEVELS = [level for level in LEVELS if level >= ARCHIVE_LEVEL]
 def test_no_level_has_lost_its_fixtures() -> None:
     assert LEVELS[:9] == [1, 4, 6, 7, 8, 9, 10, 11, 12]
     assert levels_with("killed") == LEVELS
+    assert levels_with("regrouped") == [level for level in LEVELS if level >= 12]
     assert levels_with("ray") == ARCHIVE_LEVELS
 
 
@@ -36,6 +37,13 @@ def test_work_continues_on_the_same_disks(level: int, ending: str, tmp_path: Pat
             check_features(log, manifest)
             if manifest.was_killed:
                 check_stream(log, manifest)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", levels_with("regrouped"))
+def test_windows_and_joins_continue_with_the_records_between_their_stages(level: int, tmp_path: Path) -> None:
+    with unpacked(level, "regrouped", tmp_path) as manifest, open_cluster() as log:
+        regrouped.check(log, manifest)
 
 
 @pytest.mark.slow

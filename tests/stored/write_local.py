@@ -1,6 +1,7 @@
 """Writes the data of one cluster into the working directory, with whichever raftlog is on the path.
 
-``make_fixtures.py`` runs this program with a release's code, as ``write_local COMMIT stopped|killed``.
+``make_fixtures.py`` runs this program with a release's code, as ``write_local COMMIT KIND``. The kind is
+"stopped", "killed" or "regrouped".
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from raftlog.config import BrokerConfig
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from raftlog.storage.store import BrokerStore
 from raftlog.testing import LocalCluster
-from tests.stored.features import features_of
+from tests.stored.features import features_of, regrouped
 from tests.stored.fixture import ARCHIVE, ARCHIVE_LEVEL, BROKERS, MINUTE_MS, Manifest
 
 BUNDLES_LEVEL = 10
@@ -80,7 +81,7 @@ def main(commit: str, ending: str) -> None:
     cluster = start_cluster(manifest)
     log = raftlog.Log(cluster.bootstrap)
     assert log.upgrade() == manifest.level
-    for feature in features_of(manifest.level):
+    for feature in [regrouped] if ending == "regrouped" else features_of(manifest.level):
         print(f"{time.time() - manifest.started_ms / 1000:5.1f} s: {feature.__name__}", flush=True)
         feature.write(log, manifest)
     if time.time() * 1000 > manifest.due_ms - MINUTE_MS:

@@ -47,21 +47,27 @@ def combine(left: raftlog.Record, right: raftlog.Record | None) -> bytes:
     return left.value + (b" alone" if right is None else b"+" + right.value)
 
 
-def send_and_run(log: raftlog.Log, rows: Rows, until: str) -> None:
+def send_rows(log: raftlog.Log, rows: Rows) -> None:
     with log.producer() as producer:
         for topic, key, second, value in rows:
             time_ms = NOON_MS + second * 1000
             producer.send(topic, value, key=key, headers=[("time", b"%d" % time_ms)], timestamp_ms=time_ms)
 
-    joins = {
+
+def joins_by_group() -> dict[str, raftlog.joins.Join]:
+    return {
         "inner-join": raftlog.joins.interval(combine, before="5s", after="20s"),
         "left-join": raftlog.joins.interval(combine, before="5s", after="20s", how="left"),
         "table-join": raftlog.joins.as_of(combine, how="left"),
     }
+
+
+def send_and_run(log: raftlog.Log, rows: Rows, until: str) -> None:
+    send_rows(log, rows)
     event_time = raftlog.EventTime("60s")
     running = [
         log.process(["left", "right"], name, name, join, event_time=event_time, until=until)
-        for name, join in joins.items()
+        for name, join in joins_by_group().items()
     ]
     for each in running:
         each.wait()
