@@ -384,9 +384,14 @@ class Scenario:
             self._settle()
             processed = len(self.world.events)
             self.world.rewind("current")
-        self.world.keep_only()
         self.dropped += self.world.events[:processed]
         del self.world.events[:processed]
+
+        # The regroup has already skipped some of the records that it has read.
+        waiting = {event.value for event in self.world.events}
+        self.world.keep_only(
+            {"dead": [each for each in self.world.outputs()["dead"] if each.value in waiting]}
+        )
         for event in self.world.events:
             event.lowest_watermark = -math.inf
         self.stream.forget_watermarks()
