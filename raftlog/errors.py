@@ -390,6 +390,19 @@ class RequestTimeout(RaftlogError, TimeoutError):
     indeterminate = True
 
 
+class IncompleteRead(RequestTimeout):
+    """A read to the end cannot return all records that were committed when it began. Its timeout has expired
+    while it was waiting, or a transaction of the same process has held back such records for ten seconds. No
+    record was skipped.
+
+    Remedy: The message says what the read was waiting for. Read again, or pass a longer timeout. If the
+    transaction is your own, read before it begins or after it has ended.
+    """
+
+    retriable = False
+    indeterminate = False
+
+
 class NotLeader(RaftlogError):
     """This replica is not the partition's leader. Nothing was changed. Details: leader (broker id or None),
     term.
@@ -640,10 +653,12 @@ class UnknownProducer(RaftlogError):
 
 
 class OffsetOutOfRange(RaftlogError):
-    """The offset is before the partition's start or after its end. Details: start, end.
+    """The offset is before the partition's start or after its end, or compaction has removed tombstones that
+    the reader had not reached. Details: start, end (the partition's offsets, unless tombstones were removed).
 
-    Remedy: Seek to an offset between ``start`` and ``end``, or let ``auto_offset_reset`` choose one. If
-    retention removed records before they were read, increase the retention.
+    Remedy: Seek to an offset between ``start`` and ``end``, or pass ``auto_offset_reset="earliest"`` to
+    continue without the missing records. If retention removed records before they were read, increase the
+    retention.
     """
 
 
@@ -653,7 +668,7 @@ class LogTruncated(RaftlogError):
     up to this offset).
     """
 
-    hint = "continue with consumer.seek(topic_partition, error.offset)"
+    hint = "continue with consumer.seek(topic_partition, error.offset), or pass auto_offset_reset='earliest'"
 
 
 class ConcurrentUse(RaftlogError, RuntimeError):

@@ -99,7 +99,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_offset_and_term_of", "is_hidden", "unreadable", "ISOLATIONS",
     "READ_COMMITTED", "READ_UNCOMMITTED", "FetchedPartition", "MissedTombstones", "TombstoneWatch",
-    "ignore_missed_tombstones", "ignore_held_back", "warn_if_half_copied",
+    "ignore_missed_tombstones", "warn_if_half_copied",
     # writing
     "send_encoded", "send_offsets", "keep_group", "find_hazard",
     "identity_of", "wait_for_markers", "Identity", "too_large",
@@ -195,15 +195,10 @@ def deleted_topics_of(log: Log, group: str) -> list[str]:
 
 
 def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:
-    """Turn off a consumer's warning that compaction has removed unread tombstones. Use this for consumers
+    """Turn off a consumer's check that compaction has removed no unread tombstones. Use this for consumers
     that only inspect records.
     """
     consumer._core.tombstones.is_enabled = False
-
-
-def ignore_held_back(consumer: Consumer[Any]) -> None:
-    """Turn off the consumer's warning that an open transaction holds back committed records."""
-    consumer._core.assignment.warns_if_held_back = False
 
 
 def identity_of(producer: Producer) -> Identity:

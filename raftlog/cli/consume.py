@@ -161,7 +161,7 @@ def consume(
         connected(ctx, cluster, progress=progress) as log,
         _consumer(log, topic, list(selection.places)) as consumer,
     ):
-        # Turn off the warning about missed tombstones, which matters only when an earlier read is resumed.
+        # Turn off the check for missed tombstones, which matters only when an earlier read is resumed.
         _ignore_missed_tombstones(consumer)
         _seek_to_start(log, consumer, topic, position, selection)
 
@@ -268,6 +268,11 @@ def _consume_in_group(
         try:
             chunks = _skip_unreadable_batches(consumer, read, say) if skip_unreadable else read()
             output.print_all(chunks, commit)
+            if not follow and output.remaining != 0:
+                # Also commit past the transaction markers after the last record. Once retention has deleted
+                # them, the next run could not tell them from unread records.
+                with contextlib.suppress(StaleMember):
+                    consumer.commit()
         except KeyboardInterrupt, SystemExit:
             # The signal may have arrived in the middle of a write. Commit the last records only if they were
             # written completely.
@@ -342,16 +347,16 @@ def seek(log: Log, consumer: Consumer, start: Start) -> None:
 def _seek_offset(log: Log, consumer: Consumer, place: TopicPartition, offset: int) -> None:
     """Seek a partition to ``offset``, clamped to the partition's valid range.
 
-    Without clamping, the consumer would apply ``auto_offset_reset`` to an out-of-range offset.
+    Without clamping, the consumer would raise OffsetOutOfRange.
     """
     partition = log.describe_topic(place.topic).partitions[place.partition]
     consumer.seek(place, max(partition.start_offset, min(offset, partition.committed)))
 
 
 def _ignore_missed_tombstones(consumer: Consumer) -> None:
-    """Turn off the consumer's warning that compaction has removed unread tombstones.
+    """Turn off the consumer's check that compaction has removed no unread tombstones.
 
-    The warning matters only to a consumer that resumes an earlier read, which this command does not do.
+    The check matters only to a consumer that resumes an earlier read, which this command does not do.
     """
     # Imported here, because importing the client would slow down the start of every command.
     from raftlog.api.extension import ignore_missed_tombstones
@@ -367,9 +372,6 @@ def _offset_of_last_records(
     Transaction markers and aborted records also use up offsets. In partitions that contain them, the offset
     is found by reading the records.
     """
-    # Imported here, because importing the client would slow down the start of every command.
-    from raftlog.api.extension import ignore_held_back
-
     first = partition.start_offset
     end = partition.committed
     has_gaps = partition.records != end - first
@@ -380,7 +382,6 @@ def _offset_of_last_records(
         begin = max(end - span, first)
         with log.consumer(assign=[name]) as reader:
             _ignore_missed_tombstones(reader)
-            ignore_held_back(reader)  # The read that prints the records warns once.
             reader.seek(name, begin)
             chunks = _skip_unreadable_batches(reader, partial(_read_to_end, reader), lambda _: None)
             offsets = deque((record.offset for record in chain.from_iterable(chunks)), maxlen=count)

@@ -36,8 +36,8 @@ _CONSEQUENCES = """\
 - If __groups is truncated, groups resume from older committed offsets and read some records again. Open
   transactions are aborted. If __transactions is truncated, or a partition that a committed transaction wrote
   to, that transaction may be present in one partition and missing in another.
-- Consumers that have read beyond the new end log a warning and continue; with auto_offset_reset="none" they
-  get LogTruncated. Producers may get OutOfOrderSequence.
+- Consumers that have read beyond the new end get LogTruncated, unless they have passed auto_offset_reset.
+  Producers may get OutOfOrderSequence.
 - This starts a [bold]new timeline[/bold], in a new term. The lost brokers are removed from the cluster, and
   their data is rejected if their disks reappear. This cannot be undone: copy the directories first.
 """

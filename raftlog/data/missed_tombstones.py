@@ -8,7 +8,6 @@ offset range of a compacted topic.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
@@ -23,14 +22,14 @@ from raftlog.api.extension import (
 from raftlog.config import is_compacted
 from raftlog.data.groups import committed_rows
 from raftlog.data.reading import fetch
+from raftlog.errors import OffsetOutOfRange
 from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
     from raftlog.api.extension import Log
     from raftlog.data.spans import Offsets
-
-logger = logging.getLogger("raftlog.data")
 
 
 class TombstoneCheck:
@@ -107,7 +106,7 @@ class TombstoneCheck:
 
 
 class GroupTombstoneCheck:
-    """Logs a warning when a consumer group's reads miss tombstones that compaction has removed.
+    """Raises OffsetOutOfRange when a consumer group's reads miss tombstones that compaction has removed.
 
     If the group writes to tables, each table write does this check instead, because each table has its own
     offsets.
@@ -118,6 +117,7 @@ class GroupTombstoneCheck:
 
     def __init__(self, log: Log, group: str, places: Collection[TopicPartition]) -> None:
         self._group = group
+        self._cluster_name = client_of(log).cluster.name
         self._check = TombstoneCheck(log)
         self.watch: Final = self._check.watch
         topics = client_of(log).cluster.cache.topics
@@ -132,15 +132,15 @@ class GroupTombstoneCheck:
         self.has_tables = any(row.metadata.startswith(TABLES_PREFIX) for row in rows.values())
 
     def before_read(self, offsets: Offsets) -> None:
-        """Warn if compaction has removed tombstones from the ranges that are about to be read."""
+        """Raise if compaction has removed tombstones from the ranges that are about to be read."""
         if not self.has_tables:
-            self._warn(self._check.before_read(offsets, self._resumed))
+            self._raise_for(self._check.before_read(offsets, self._resumed))
             self._resumed.update(offsets)
 
     def after_read(self) -> None:
-        """Warn if compaction has removed tombstones from the ranges while they were being read."""
+        """Raise if compaction has removed tombstones from the ranges while they were being read."""
         if not self.has_tables:
-            self._warn(self._check.after_read())
+            self._raise_for(self._check.after_read())
 
     def with_notes(self, rows: Mapping[Any, tuple[int, str]], read: Offsets) -> dict[Any, tuple[int, str]]:
         """Return the (offset, metadata) pairs to commit.
@@ -155,6 +155,17 @@ class GroupTombstoneCheck:
             for name, (offset, metadata) in rows.items()
         }
 
-    def _warn(self, found: list[MissedTombstones]) -> None:
-        for missed in found:
-            logger.warning("group %s: %s", self._group, missed.warning)
+    def _raise_for(self, found: list[MissedTombstones]) -> None:
+        if not found:
+            return
+        missed = min(found, key=lambda each: each.place)
+        reset = shell_command(
+            "raftlog groups reset", self._group, missed.place.topic, to="earliest", cluster=self._cluster_name
+        )
+        raise OffsetOutOfRange(
+            f"{missed}, so keys that group {self._group!r} has read earlier may have been deleted",
+            topic=missed.place.topic,
+            partition=missed.place.partition,
+            hint=f"discard your copy of the topic, and read it again after {reset}. To prevent this, raise "
+            "the topic's delete_retention_ms",
+        )

@@ -240,7 +240,9 @@ async def _read(log: Log, partition: TopicPartition, offset: int) -> AsyncGenera
     clock = asyncio.get_running_loop().time
     with suppress(UnknownTopic, UnknownPartition):
         # Another user's open transaction in this topic must not keep a program from being restarted.
-        async with log.consumer(assign=[partition], isolation="read_uncommitted") as consumer:
+        async with log.consumer(
+            assign=[partition], isolation="read_uncommitted", auto_offset_reset="earliest"
+        ) as consumer:
             # Turn off the warning about missed tombstones when reading one code package, which is the only
             # case with a nonzero offset. The tombstones of other, deleted packages do not matter to such a
             # read.

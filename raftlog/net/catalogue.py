@@ -51,6 +51,7 @@ REQUESTS: Final[dict[int, type[rpc.Request[Any]]]] = {
         rpc_restores.RestoreOffsetsRequest,
         rpc_restores.FinishRestoreRequest,
         rpc_losses.StoreLossRequest,
+        rpc_losses.FindSkippedRequest,
         rpc_losses.AcknowledgeLossesRequest,
         rpc_losses.AcceptLossesRequest,
         rpc.KeepOffsetsRequest,

@@ -1,9 +1,12 @@
-"""RPCs that accept losses, and store and acknowledge their reports. They go to the metadata leader."""
+"""RPCs that accept losses, and store, find and acknowledge their reports. They go to the metadata leader."""
 
 from __future__ import annotations
 
+import msgspec
+
 from raftlog.net.rpc import Empty, Request
 from raftlog.record.consents import KnownLoss
+from raftlog.record.losses import Loss
 
 
 class StoreLossRequest(Request[Empty], frozen=True):
@@ -40,3 +43,18 @@ class AcceptLossesRequest(Request[Empty], frozen=True):
 
     api = 162
     response = Empty
+
+
+class FindSkippedResponse(msgspec.Struct, frozen=True, array_like=True):
+    """The report of a group's skipped records, or None if there is none, or it has been acknowledged."""
+
+    loss: Loss | None
+
+
+class FindSkippedRequest(Request[FindSkippedResponse], frozen=True):
+    """Asks whether records were deleted before a group had finished them."""
+
+    group_id: str
+
+    api = 163
+    response = FindSkippedResponse

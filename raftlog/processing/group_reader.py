@@ -56,6 +56,7 @@ class GroupReader:
         self._unreported_skipped = 0
         self._read = BoundedRead(consumer._core) if work.until_end else None
         consumer._core.in_group.member.after_joining = calls.after_joining
+        consumer._core.missing_records.is_processor = True
         consumer._core.on_skipped = self._count_skipped
         consumer._core.on_missed_tombstones = self.skip_tombstones
 
@@ -63,6 +64,9 @@ class GroupReader:
         """Let the consumer continue after compaction has removed tombstones that it had not read yet.
 
         Each offset in the affected range is counted as a skipped record.
+
+        Raises:
+            OffsetOutOfRange: The program has not allowed that with ``auto_offset_reset``.
         """
         self._consumer._core.continue_without(missed)
         self.count_tombstones(missed, len(missed.offsets))

@@ -256,7 +256,10 @@ class _Reader:
         self._cluster = cluster
         self._topic = topic
         self._topic_partition = TopicPartition(topic.name, partition)
-        config = ConsumerConfig(assign=(self._topic_partition,), prefetch_bytes=_PREFETCH_BYTES)
+        # Results expire, so the reader continues after those that retention has deleted.
+        config = ConsumerConfig(
+            assign=(self._topic_partition,), prefetch_bytes=_PREFETCH_BYTES, auto_offset_reset="earliest"
+        )
         self._consumer = Consumer(cluster, (), config)
 
         self._cache: OrderedDict[bytes, Result] = OrderedDict()

@@ -21,7 +21,7 @@ from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.record.types import RecordMetadata
-from simulator.checks.bounded_reads import GROUP_KINDS, BoundedReader, recorded_warnings
+from simulator.checks.bounded_reads import GROUP_KINDS, BoundedReader
 from simulator.environment.sim_cluster import SimCluster
 
 TOPIC: Final = "shared"
@@ -94,12 +94,10 @@ class SharedReads:
         """
         log = self._connect(_READER)
         self._cluster.run(log.create_topic(TOPIC, _PARTITIONS), node=_READER)
-        with recorded_warnings() as warnings:
-            counts = self._cluster.invariants.counts
-            self._reader = BoundedReader(log, TOPIC, self._committed, warnings.by_node[_READER], counts)
-            for _ in range(self._profile.reads):
-                self._prepare(log)
-                self._read()
+        self._reader = BoundedReader(log, TOPIC, self._committed, self._cluster.invariants.counts)
+        for _ in range(self._profile.reads):
+            self._prepare(log)
+            self._read()
         for node in (*self._ran_until, _READER):
             self._loop.kill(node)
 

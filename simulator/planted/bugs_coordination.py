@@ -135,10 +135,10 @@ COORDINATION: Final = (
         _READS,
     ),
     _planted(
-        "a bounded read stops waiting without a warning",
+        "a bounded read stops waiting without an error",
         "raftlog.client.consumer.read_ends",
-        "if held_back and self._warns:",
-        "if False:",
+        "while blockers and not self._is_abandoned():",
+        "while blockers and clock() < blockers[0].seen_at + 1:",
         _READS,
     ),
     _planted(
@@ -158,9 +158,9 @@ COORDINATION: Final = (
         also=(("raftlog.broker.coordinators.group_coordinator", "if not heartbeat.is_delayed:", "if True:"),),
     ),
     _planted(
-        "a bounded read ends at its idle timeout without a warning",
+        "a bounded read ends at its idle timeout without an error",
         "raftlog.client.consumer.iteration",
-        "bounded_read.give_up(self._idle_timeout)",
+        "bounded_read.check_complete(self._idle_timeout)",
         "pass",
         _SHARED_READS,
     ),

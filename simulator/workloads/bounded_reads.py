@@ -10,14 +10,14 @@ import asyncio
 import itertools
 import random
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from raftlog import aio
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.record.types import RecordMetadata
-from simulator.checks.bounded_reads import KINDS, BoundedReader, recorded_warnings
+from simulator.checks.bounded_reads import KINDS, BoundedReader
 from simulator.environment.sim_cluster import SimCluster
 
 TOPIC: Final = "bounded"
@@ -34,7 +34,7 @@ class ReadsProfile:
     writes: int = 8
     """How many times each writer writes."""
     timeout_ms: int = 3_000
-    """The transaction timeout. Above ten seconds, reads stop waiting for abandoned transactions, and warn."""
+    """The transaction timeout. Reads wait this long for an abandoned transaction."""
 
 
 def draw_reads(seed: int) -> ReadsProfile | None:
@@ -71,7 +71,6 @@ class BoundedReads:
         self._committed: dict[bytes, RecordMetadata] = {}
         self._keys = (b"%d" % number for number in itertools.count())
         self._writers: list[asyncio.Task[None]] = []
-        self._stack = ExitStack()
 
     def start(self) -> None:
         """Create the topic, and start the writers and the reader."""
@@ -85,8 +84,7 @@ class BoundedReads:
         for number in range(self._profile.writers):
             node = f"bounded writer {number}"
             self._writers.append(loop.run_as(node, self._write(node)))
-        warnings = self._stack.enter_context(recorded_warnings())
-        self._reader = loop.run_as(_READER, self._read(warnings.by_node[_READER]))
+        self._reader = loop.run_as(_READER, self._read())
 
     def _connect(self, node: str) -> aio.Log:
         return aio.Log(self._cluster.bootstrap, lambda _: self._cluster.client(node))
@@ -128,10 +126,10 @@ class BoundedReads:
                 raise _Aborted
         self._committed.update(written)
 
-    async def _read(self, warnings: list[str]) -> None:
+    async def _read(self) -> None:
         counts = self._cluster.invariants.counts
         async with self._connect(_READER) as log:
-            reader = BoundedReader(log, TOPIC, self._committed, warnings, counts)
+            reader = BoundedReader(log, TOPIC, self._committed, counts)
             is_last_round = False
             while not is_last_round:
                 is_last_round = all(each.done() for each in self._writers)
@@ -153,7 +151,3 @@ class BoundedReads:
         for task in (*self._writers, self._reader):
             wait_until(task.done)
             task.result()
-
-    def close(self) -> None:
-        """Stop collecting warnings."""
-        self._stack.close()

@@ -336,8 +336,6 @@ class Workload:
         """End the simulation."""
         if self.pipeline is not None:
             self.pipeline.close()
-        if self.reads is not None:
-            self.reads.close()
         self.cluster.close()
 
     def _finish(self) -> None:

@@ -11,7 +11,7 @@ import pytest
 from waiting import until
 
 import raftlog
-from raftlog.errors import ProducerFenced, TransactionAborted, UnknownTransactionalId
+from raftlog.errors import ConfigError, ProducerFenced, TransactionAborted, UnknownTransactionalId
 from raftlog.testing import LocalCluster
 from tests.client.idle_world import DAY, HOUR, IdleWorld
 
@@ -268,3 +268,16 @@ def test_blocking_producer_renews_its_id_and_learns_that_it_was_fenced(monkeypat
                 producer.transaction().begin()
         with log.consumer("out") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [b"1", b"2"]
+
+
+def test_the_brokers_decide_how_long_a_transaction_timeout_may_be():
+    async def write(log, minutes):
+        async with log.once(f"{minutes}", transaction_timeout_ms=minutes * 60_000) as txn:
+            await txn.send("t", b"%d" % minutes)
+
+    with IdleWorld(config={"transaction_timeout_ms_max": 3_600_000}) as world:
+        world.topics("t")
+        world.run(write(world.log, 30))
+        with pytest.raises(ConfigError, match="from 1 to 3600000 ms"):
+            world.run(write(world.log, 61))
+        assert world.values("t") == [b"30"]

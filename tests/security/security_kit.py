@@ -235,6 +235,7 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
     rpc_points.ExpirePointsRequest: [
         Row(lambda ids: rpc_points.ExpirePointsRequest(0), (on_cluster(ALTER),))
     ],
+    rpc_losses.FindSkippedRequest: [Row(lambda ids: rpc_losses.FindSkippedRequest(GROUP), (on_group(READ),))],
     rpc_losses.StoreLossRequest: [
         Row(lambda ids: rpc_losses.StoreLossRequest(GROUP, "skipped", 1), (on_group(READ),))
     ],

@@ -284,9 +284,8 @@ class GroupCoordinator:
         session = self._sessions[request.group_id, member.member_id]
         silent = self._take_roll_call(owners, member, request, session)
 
-        # A member that was waiting for silent owners has news once none is left. An owner that has left
-        # temporarily (is away) is not waited for.
-        is_waiting_for_owners = any(not owner.is_away for owner in silent)
+        # A member that was waiting for silent owners has news once none is left.
+        is_waiting_for_owners = bool(silent)
         has_update = has_new_assignment or (session.is_waiting_for_owners and not is_waiting_for_owners)
         session.is_waiting_for_owners = is_waiting_for_owners
 

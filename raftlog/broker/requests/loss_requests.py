@@ -12,7 +12,13 @@ from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.errors import ConfigError
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import Empty
-from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
+from raftlog.net.rpc_losses import (
+    AcceptLossesRequest,
+    AcknowledgeLossesRequest,
+    FindSkippedRequest,
+    FindSkippedResponse,
+    StoreLossRequest,
+)
 from raftlog.net.server import Reply
 from raftlog.raft.types import Role
 from raftlog.record.losses import CAUSES, SKIPPED, Loss
@@ -46,6 +52,7 @@ class LossRequests:
         """
         self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
             StoreLossRequest: self._store,
+            FindSkippedRequest: self._find_skipped,
             AcknowledgeLossesRequest: self._acknowledge,
             AcceptLossesRequest: self._accept,
         }
@@ -87,6 +94,11 @@ class LossRequests:
         if known is None or term != self._host.metadata.replica.node.term:
             return False
         return all(seen.total < known.total for seen in listed if seen.number == known.number)
+
+    def _find_skipped(self, request: FindSkippedRequest, payload: memoryview, reply: Reply) -> None:
+        replica = self._host.metadata.replica
+        replica.check_leading()
+        reply.ok(FindSkippedResponse(replica.machine.losses.find(SKIPPED, request.group_id)))
 
     def _acknowledge(self, request: AcknowledgeLossesRequest, payload: memoryview, reply: Reply) -> None:
         propose_changes(self._host.metadata.replica, lambda: [AcknowledgeLosses(request.seen)], reply, Empty)

@@ -817,6 +817,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     restores.RestoreOffsetsRequest: Needs(cluster(ALTER)),
     restores.FinishRestoreRequest: Needs(cluster(ALTER)),
     losses.StoreLossRequest: Needs(group(READ)),
+    losses.FindSkippedRequest: Needs(group(READ)),
     losses.AcknowledgeLossesRequest: Needs(cluster(ALTER)),
     losses.AcceptLossesRequest: Needs(cluster(ALTER)),
     # The permissions needed to list and manage restore points (snapshots of the cluster in the archive).

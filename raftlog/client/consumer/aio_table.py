@@ -8,7 +8,7 @@ from typing import Any, Self
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.table_follower import TableFollower
 from raftlog.client.consumer.table_view import Format, Rows, TableView
-from raftlog.errors import Closed
+from raftlog.errors import Closed, IncompleteRead
 from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
 from raftlog.serde import Serde
 
@@ -52,7 +52,8 @@ class Table(TableView):
     async def _load(self) -> TableFollower:
         if self._closed:
             raise Closed(f"the table {self.topic!r} is closed")
-        if self._follower is None:
+        # A load that a transaction has held back can be repeated once that transaction has ended.
+        if self._follower is None or isinstance(self._follower.error, IncompleteRead):
             self._follower = TableFollower(self._cluster, self._format)
         await self._follower.load()
         return self._follower

@@ -22,6 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.consumer.open_records import OpenRecords
 from raftlog.errors import CorruptBatch, CorruptFrame
+from raftlog.net.rpc import OFFSET_EARLIEST
 from raftlog.record.batch import COMPRESSION_MASK, BatchHeader
 from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import is_aborted
@@ -145,6 +146,7 @@ class AssignedPartition:
         "_batches",
         "_counted_until_index",
         "_decoded_term",
+        "_has_decoded_records",
         "_offsets",
         "_open_records",
         "_partitions_to_reexamine",
@@ -201,6 +203,8 @@ class AssignedPartition:
         self._open_records: OpenRecords | None = None
         self._counted_until_index: int = 0
         """The index in ``decoded`` up to which returned records are in ``_open_records``."""
+        self._has_decoded_records = False
+        """Whether any record was decoded since the position was last looked up."""
         self.jump(None, reset)
         if tracks_open_records:
             self._open_records = OpenRecords()
@@ -283,6 +287,8 @@ class AssignedPartition:
         """The term of the records in ``decoded``."""
         self._term_before = UNKNOWN_TERM
         """The term of the record that precedes the records in ``decoded``."""
+        if offset is None:
+            self._has_decoded_records = False
         self.buffer = buffer
         self._partitions_to_reexamine[self] = None
 
@@ -299,6 +305,11 @@ class AssignedPartition:
         if first is None:
             return self.buffer.start
         return first + self.cursor if offsets is None else offsets[self.cursor]
+
+    @property
+    def awaits_first_record(self) -> bool:
+        """Whether the reader begins at the partition's first record, whichever that is, and has none yet."""
+        return self.buffer.reset == OFFSET_EARLIEST and not self._has_decoded_records
 
     @property
     def last_returned(self) -> int | None:
@@ -482,7 +493,10 @@ class AssignedPartition:
             term: The term of the new records.
             offsets: The records' offsets, if they have gaps. See ``_offsets``.
         """
-        term_before = self.position_term if len(decoded) else term
+        term_before = term
+        if len(decoded):
+            term_before = self.position_term
+            self._has_decoded_records = True
         if term_before != term and first != self.position:
             term_before = UNKNOWN_TERM  # compaction removed the preceding record
 

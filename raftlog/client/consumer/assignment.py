@@ -101,7 +101,8 @@ class Assignment:
         """The partitions that were added after the current stop offsets were looked up."""
         self.idle_timeout: float | None = None
         """The ``idle_timeout`` of the latest iterator, which also limits its wait for open transactions."""
-        self.warns_if_held_back = True
+        self.on_waiting: Callable[[], None] = lambda: None
+        """Called repeatedly while a lookup of the ends waits for an open transaction."""
         self.end_lookup_count = 0
         """How often stop offsets were added for the current or an earlier reader."""
         self.internal_topics: Collection[str] = ()
@@ -433,11 +434,14 @@ class Assignment:
 
         Args:
             timeout: The longest wait for an open transaction. The default is :attr:`idle_timeout`.
+
+        Raises:
+            IncompleteRead: See :meth:`ReadEnds.wait_for_committed`.
         """
         views = [partition.view for partition in self.select(places)]
         internal_views = [view for view in views if view.topic in self.internal_topics]
         user_views = [view for view in views if view.topic not in self.internal_topics]
-        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed, warns=self.warns_if_held_back)
+        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed, self.on_waiting)
 
         end_offsets = await ends.find(user_views, self.idle_timeout if timeout is None else timeout)
         if internal_views:

@@ -1,4 +1,4 @@
-"""Decides whether a read with ``until="end"`` is complete, and logs what an incomplete one lacks.
+"""Decides whether a read with ``until="end"`` is complete, and explains what an incomplete one lacks.
 
 ``read_ends`` finds the offset at which the read ends in each partition. Without a group, the read is complete
 once it has reached those offsets. A group's member reads only its own share of the partitions, and leaves the
@@ -10,13 +10,14 @@ its session expires, and its partitions then move to the remaining members.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 from raftlog.client.cluster.handle import listed
 from raftlog.client.cluster.waiting import Deadline
 from raftlog.client.consumer.assigned_partition import AssignedPartition
 from raftlog.client.consumer.core import ConsumerCore
+from raftlog.errors import IncompleteRead, UnknownTopic
 from raftlog.net.rpc import SilentOwner
 from raftlog.util.commands import shell_command
 
@@ -37,20 +38,22 @@ class BoundedRead:
         self._roll_call = 0 if self._member is None else self._member.begin_roll_call()
         self._warning_deadlines: dict[str, Deadline] = {}
         """The time at which to log the wait for each silent owner, by member id."""
-        self._logged_member_ids: set[str] = set()
 
     def may_end(self, *, has_read_own_partitions: bool) -> bool:
         """Return whether the read has nothing left to wait for, and log the owners that keep it incomplete.
 
         Args:
             has_read_own_partitions: Whether the reader has reached the end of the partitions that it holds.
+
+        Raises:
+            UnknownTopic: The group has revoked unfinished partitions, because their topic was deleted.
         """
         # A consumer without a group has no other members to wait for.
         member = self._member
         if member is None:
             return has_read_own_partitions
 
-        self._warn_of_deleted_topics()
+        self._check_no_topic_deleted()
         if not has_read_own_partitions:
             return False
 
@@ -61,34 +64,22 @@ class BoundedRead:
         if owners is None:
             return False
 
-        awaited = [owner for owner in owners if not owner.is_away]
-        self._log_wait(awaited)
+        self._log_wait(owners)
         # Also wait while a rebalance is incomplete or not yet applied, because it may bring this consumer
         # more partitions. The event loop writes the owners last, so these two flags are at least as new as
         # ``owners``.
-        if awaited or not member.has_full_assignment or member.has_change:
-            return False
+        return not owners and member.has_full_assignment and not member.has_change
 
-        # Only static members that are away are left, and the read does not wait for them.
-        self._warn_once_of_absent_owners(owners)
-        return True
-
-    def _warn_once_of_absent_owners(self, owners: Iterable[SilentOwner]) -> None:
-        """Log that the read is incomplete without these members, unless that has been logged already."""
-        away = [owner for owner in owners if owner.member_id not in self._logged_member_ids]
-        if away:
-            self._logged_member_ids.update(owner.member_id for owner in away)
-            self._warn("is incomplete", map(_describe_owner, away))
-
-    def _warn_of_deleted_topics(self) -> None:
+    def _check_no_topic_deleted(self) -> None:
         removed = self._core.assignment.removed_unfinished
-        if not removed:
-            return
         deleted = {view for view in removed if view.deleted}
         if deleted:
             removed -= deleted
-            places = listed(sorted(map(str, deleted)))
-            self._warn("is incomplete", [f"it lacks the rest of {places}, whose topic was deleted"])
+            raise UnknownTopic(
+                f"the read{self._core.about()} lacks the rest of {listed(sorted(map(str, deleted)))}, whose "
+                "topic was deleted",
+                hint="if the topic was created again, read again to get its records",
+            )
 
     def _log_wait(self, awaited: list[SilentOwner]) -> None:
         """Log each group member for whose heartbeat the read has been waiting longer than QUIET_WAIT_S."""
@@ -110,15 +101,16 @@ class BoundedRead:
                     owner.session_timeout_ms / 1000,
                 )
 
-    def give_up(self, idle_timeout: float | None) -> None:
-        """Log which partitions are unfinished, because the read ends although :meth:`may_end` is False."""
-        self._warn(
-            f"is incomplete, because idle_timeout={idle_timeout:g} has ended it",
-            self._describe_unfinished_parts(),
-        )
-
-    def _warn(self, what: str, reasons: Iterable[str]) -> None:
-        log.warning("the read%s %s: %s", self._core.about(), what, "; ".join(reasons))
+    def check_complete(self, idle_timeout: float | None) -> None:
+        """Raise IncompleteRead after ``idle_timeout``, unless only paused partitions are unfinished."""
+        partitions = self._core.assignment.partitions.values()
+        is_finished = all(partition.paused or partition.has_reached_stop_offset for partition in partitions)
+        if not self.may_end(has_read_own_partitions=is_finished):
+            raise IncompleteRead(
+                f"the read{self._core.about()} is incomplete after idle_timeout={idle_timeout:g}: "
+                + "; ".join(self._describe_unfinished_parts()),
+                hint="read again, or pass a longer idle_timeout or none",
+            )
 
     def _describe_unfinished_parts(self) -> Iterator[str]:
         """Yield a phrase for each part of the topics that the read has not finished."""
@@ -142,7 +134,7 @@ class BoundedRead:
         """Name the consumer's own partitions that have not been read to the end, grouped by the reason."""
         by_reason: dict[str, list[str]] = {}
         for _, partition in sorted(self._core.assignment.partitions.items()):
-            if not partition.has_reached_stop_offset:
+            if not (partition.paused or partition.has_reached_stop_offset):
                 if partition.position is None:
                     name = f"{partition.view}"
                 else:
@@ -152,8 +144,6 @@ class BoundedRead:
 
     def _explain(self, partition: AssignedPartition) -> str:
         cluster = self._core._cluster.name
-        if partition.paused:
-            return "which the program has paused"
         if partition.position is None and self._member is not None:
             return (
                 "for which it has not received the group's offset, as happens while an open transaction "

@@ -31,6 +31,7 @@ from raftlog.client.consumer.deserializing import deserialized
 from raftlog.client.consumer.fetcher import Fetcher
 from raftlog.client.consumer.group_membership import Membership
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, TombstoneWatch
+from raftlog.client.consumer.missing_records import MissingRecords
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, RESETS, PartitionName, PartitionNames, to_ms
 from raftlog.client.consumer.rebalance import RebalanceHandler
 from raftlog.config import ConsumerConfig
@@ -110,6 +111,7 @@ class ConsumerCore:
         """The offsets at which polls stop, or None if they never stop."""
         self.on_skipped: Callable[[TopicPartition, int, int], None] | None = None
         """Called with the start and the end of the offsets that are skipped because records were deleted."""
+        self.missing_records: Final = MissingRecords(cluster.name, config.group)
         self.tombstones: Final = TombstoneWatch()
         self.on_missed_tombstones: Callable[[MissedTombstones], None] | None = None
         """An optional callback for when compaction has removed tombstones that the consumer had not read yet.
@@ -361,7 +363,6 @@ class ConsumerCore:
         """Raise a partition's pending error, unless ``auto_offset_reset`` or a topic deletion decides how to
         continue.
         """
-        resets_automatically = RESETS[self.config.auto_offset_reset] is not None
         if isinstance(error, UnknownTopic):  # the topic was deleted
             if self.rebalance is None:
                 self._deleted_topics[partition.view.topic] = None
@@ -376,17 +377,22 @@ class ConsumerCore:
             self.assignment.jump(partition, partition.position, last_term=partition.position_term)
             return
 
-        # If the position is before the start of the log, the records have been deleted unread.
-        if isinstance(error, OffsetOutOfRange) and (partition.position or 0) < error.details.get("start", 0):
-            error.hint = recovery_advice(partition.view.topic, self._cluster.name)
-        if isinstance(error, OffsetOutOfRange) and resets_automatically:
-            self._reset_position(partition, error)
-            return
+        if isinstance(error, OffsetOutOfRange) and partition.position is not None:
+            # Retention has moved the start since the lookup. A new reader has missed nothing by that.
+            if partition.awaits_first_record:
+                self.assignment.jump(partition, offset=None, reset=OFFSET_EARLIEST)
+                return
+            if self.config.skips_missing_records:
+                self._reset_position(partition, error)
+                return
+            error = self.missing_records.out_of_range(partition.name, partition.position, error)
 
-        if isinstance(error, LogTruncated) and resets_automatically:
-            log.warning("%s: %s; continuing from there", partition.view, error.message)
-            self.assignment.jump(partition, error.offset)
-            return
+        if isinstance(error, LogTruncated):
+            if self.config.skips_missing_records:
+                log.warning("%s: %s; continuing from there", partition.view, error.message)
+                self.assignment.jump(partition, error.offset)
+                return
+            error.hint = self.missing_records.advice_after_truncation(partition.name, error.offset)
 
         # Fetch again from the position, so that the next poll raises the error again only if it persists.
         self.assignment.jump(
@@ -400,17 +406,28 @@ class ConsumerCore:
         """Move a position that is outside the log to where ``auto_offset_reset`` says."""
         # At offset 0 nothing was read yet, because groups start newly added partitions there.
         reset_to = "earliest" if partition.position == 0 else self.config.auto_offset_reset
-        log.warning("%s: %s; continuing at the %s record", partition.view, error, reset_to)
-
         position = partition.position or 0
         log_start = error.details.get("start", 0)
+        advice = (
+            f" ({recovery_advice(partition.view.topic, self._cluster.name)})" if position < log_start else ""
+        )
+        log.warning("%s: %s%s; continuing at the %s record", partition.view, error.message, advice, reset_to)
+
         if self.on_skipped is not None and position < log_start:
             skipped_until = log_start if reset_to == "earliest" else error.details["end"]
             self.on_skipped(partition.name, position, skipped_until)
         self.assignment.jump(partition, offset=None, reset=RESETS[reset_to])
 
     def continue_without(self, missed: MissedTombstones) -> None:
-        """Log a warning that compaction has removed unread tombstones, and continue reading the partition."""
+        """Continue reading a partition from which compaction has removed unread tombstones.
+
+        Raises:
+            OffsetOutOfRange: The program has not allowed that with ``auto_offset_reset``.
+        """
+        if not self.config.skips_missing_records:
+            self.assignment.positions_before_take = None  # no record was taken
+            raise self.missing_records.missed_tombstones(missed)
+
         prefix = "" if self.config.group is None else f"group {self.config.group}: "
         log.warning("%s%s", prefix, missed.warning)
         self.tombstones.accept(missed)
@@ -672,6 +689,9 @@ class ConsumerCore:
         """Wait up to ``LOOKUP_TIMEOUT_S`` until the initial assignment is known, or must be reduced again.
 
         This method changes no state, so any thread may call it.
+
+        Raises:
+            RaftlogError: The group has rejected this member.
         """
         rebalance = self.rebalance
         deadline = self.deadline(LOOKUP_TIMEOUT_S)
@@ -680,6 +700,7 @@ class ConsumerCore:
             # Only a poll gives up partitions, so members that waited here could wait for each other.
             if not rebalance.is_joining or rebalance.member.has_partitions_to_give_up:
                 return
+            rebalance.member.check_not_rejected()
             yield Wait(partial(self.when_arrived, seen), deadline.left())
 
     def assigned(self) -> list[TopicPartition]:
@@ -736,6 +757,10 @@ class ConsumerCore:
             raise ConfigError(f"an offset to seek to must be an integer from 0 to 2^63 - 1, got {offset!r}")
         self.assignment.jump(self.assignment.find(place), offset)
         self._note_seek()
+
+    def begin_at(self, place: PartitionName, first_offset: int) -> None:
+        """Begin a new read at a partition's first offset, or later if retention deletes that record first."""
+        self.assignment.jump(self.assignment.find(place), first_offset, OFFSET_EARLIEST)
 
     def _note_seek(self) -> None:
         if self.rebalance is not None:

@@ -585,6 +585,15 @@ class Membership:
 
     # -- for the consumer ------------------------------------------------------------------------------------
 
+    def check_not_rejected(self) -> None:
+        """Raise the error with which the group has rejected this member, if any. Thread-safe."""
+        error = self._error
+        # The member still gets the partitions of its other topics if it may not read one of them.
+        if error is None or isinstance(error, PermissionDenied):
+            error = self._group_permission_error
+        if error is not None:
+            raise error.with_traceback(None)
+
     async def next_change(self, reads: frozenset[PartitionView]) -> Change | None:
         """Return the next assignment change for the consumer to apply, or None if there is none.
 

@@ -18,7 +18,7 @@ from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.exclusive_use import ExclusiveUse
 from raftlog.client.consumer.mirrors import warn_if_half_copied
 from raftlog.client.consumer.offsets import check_timeout, stops_at_end
-from raftlog.errors import OffsetOutOfRange
+from raftlog.errors import IncompleteRead, OffsetOutOfRange
 
 EXTENSIONS_MAX: Final = 10
 """How often an iteration moves its end to catch up with compaction, before it gives up with an error."""
@@ -140,7 +140,7 @@ class Iteration:
 
             if deadline.over():
                 if bounded_read is not None:
-                    bounded_read.give_up(self._idle_timeout)
+                    bounded_read.check_complete(self._idle_timeout)
                 self._is_over = True
                 return False
 
@@ -151,7 +151,12 @@ class Iteration:
     def _update_assignment(self) -> Actions[bool]:
         """Apply assignment changes. Return whether the ends of new partitions were looked up."""
         lookups_before = self._assignment.end_lookup_count
-        yield from self._core.update_assignment()
+        try:
+            yield from self._core.update_assignment()
+        except IncompleteRead:
+            # Otherwise the program's next call, such as ``commit``, would look up the ends and fail too.
+            self._assignment.begin_reading(reader=None, stop_offsets=None)
+            raise
         return self._assignment.end_lookup_count != lookups_before
 
     def _begin_bounded_read(self) -> Actions[None]:

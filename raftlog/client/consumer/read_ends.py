@@ -1,10 +1,10 @@
 """Decides where a bounded read ends, such as one with ``until="end"``, ``read_topic`` or a table's catch-up.
 
-A bounded read includes every record that was committed before it began, or warns that some are held back.
+A bounded read includes every record that was committed before it began, or raises IncompleteRead.
 
 Consumers cannot read past a partition's first open transaction. With the last stable offset, the leader
 therefore reports where the committed records end. If they end later, the read waits until the last stable
-offset has got there.
+offset has got there. The transaction of a dead producer ends at its timeout.
 
 A transaction that commits during the wait may have records in other partitions too. After a wait, the read
 therefore looks up all ends once more, and waits in the same way for those, until the same deadline. It does
@@ -18,41 +18,61 @@ import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import count
 from math import inf
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import TRANSACTIONS_TOPIC
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
-from raftlog.errors import RaftlogError
+from raftlog.errors import IncompleteRead, RaftlogError
 from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, OffsetAnswer
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")
 
-WAIT_AGE_S: Final = 10.0
-"""A read waits for an open transaction only until it has this age. A longer wait could deadlock a task that
-has an open transaction and calls a child which reads.
+OWN_WAIT_S: Final = 10.0
+"""A read waits only this long for a transaction of its own process, because that transaction may be waiting
+for the read.
 """
+QUIET_WAIT_S: Final = 2.0
+"""A read logs which transaction it waits for only after this time, because most transactions end sooner."""
 _POLL_STEP_S: Final = 0.01
 _POLL_S_MAX: Final = 0.2
 _NAMING_TIMEOUT_S: Final = 2.0
 _PARTITIONS_NAMED_MAX: Final = 10
 
 
-class _HeldBack(NamedTuple):
-    """The offsets of a partition that a read does not get."""
+@dataclass(slots=True)
+class _Blocker:
+    """An open transaction that holds back committed records."""
 
-    view: PartitionView
-    offsets: range
+    identity: Identity
+    seen_at: float
+    """The time at which the read began to wait for this transaction."""
+    held_back: dict[PartitionView, range] = field(default_factory=dict)
+    transactional_id: str | None = None
+    is_looked_up: bool = False
+    """True once the coordinators were asked for ``transactional_id``, which they may not report."""
+    is_logged: bool = False
 
+    def __str__(self) -> str:
+        views = sorted(self.held_back, key=lambda view: (view.topic, view.index))
+        ranges = ", ".join(
+            f"{self.held_back[view][0]} to {self.held_back[view][-1]} of {view}"
+            for view in views[:_PARTITIONS_NAMED_MAX]
+        )
+        if len(views) > _PARTITIONS_NAMED_MAX:
+            ranges += f" and more in {len(views) - _PARTITIONS_NAMED_MAX} other partitions"
 
-_HeldBackBy: TypeAlias = dict[Identity, list[_HeldBack]]
-"""What each transaction still held back when the read stopped waiting for it."""
+        name = repr(self.transactional_id)
+        if self.transactional_id is None:
+            name = f"of producer {self.identity.producer_id}"
+        return f"the open transaction {name} holds back the offsets {ranges}"
 
 
 class ReadEnds:
@@ -60,9 +80,9 @@ class ReadEnds:
 
     Args:
         cluster: The client on whose event loop the lookups run.
-        isolation: With READ_UNCOMMITTED, the read ends at the high watermark, and never waits or warns.
+        isolation: With READ_UNCOMMITTED, the read ends at the high watermark, and never waits.
         is_abandoned: Returns True once the reader is closed, which ends the wait.
-        warns: False for a read that only prepares another one, which will warn.
+        on_waiting: Called several times a second while the read waits for an open transaction.
     """
 
     def __init__(
@@ -70,10 +90,9 @@ class ReadEnds:
         cluster: ClusterClient,
         isolation: int = READ_COMMITTED,
         is_abandoned: Callable[[], bool] = lambda: False,
-        *,
-        warns: bool = True,
+        on_waiting: Callable[[], None] = lambda: None,
     ) -> None:
-        self._warns = warns
+        self._on_waiting = on_waiting
         self._cluster = cluster
         self._isolation = isolation
         self._is_abandoned = is_abandoned
@@ -93,96 +112,115 @@ class ReadEnds:
     async def wait_for_committed(
         self, views: Sequence[PartitionView], timeout: float | None = None
     ) -> dict[PartitionView, int]:
-        """Wait until the records that were committed at :meth:`find_stable` are readable, or else warn.
+        """Wait until the records that were committed at :meth:`find_stable` are readable.
 
         Args:
-            timeout: The longest wait in seconds. Looking up the id of a blocking transaction for the warning
-                may take a quarter of that in addition.
+            timeout: The longest wait in seconds, or None to wait for as long as a transaction stays open.
 
         Returns:
             The end offsets, which replace those of :meth:`find_stable`.
+
+        Raises:
+            IncompleteRead: The timeout has expired, or a transaction of this process has held back the
+                records for OWN_WAIT_S.
         """
         if self._isolation != READ_COMMITTED:
             return {}
 
-        if timeout is None:
-            timeout = inf
         clock = asyncio.get_running_loop().time
-        deadline = clock() + min(timeout, WAIT_AGE_S)
-        ends, held_back = await self._wait_for_stable_offsets(views, deadline)
+        deadline = inf if timeout is None else clock() + timeout
+        ends = await self._wait_for_stable_offsets(views, deadline)
+        if all(end == self._latest_responses[view].offset for view, end in ends.items()):
+            return ends
 
-        # ``_latest_responses`` still holds the ends from before the wait. If one has moved, a transaction may
-        # have committed meanwhile, and may have records in other partitions too. Look up all ends once more:
-        # ``find_stable`` stores them in ``_latest_responses``, where the second wait reads them.
-        has_any_end_moved = any(end != self._latest_responses[view].offset for view, end in ends.items())
-        if has_any_end_moved:
-            # The second lookup gets a little time even if the deadline has passed. If a leader is lost now,
-            # the read keeps the first ends, which include all that it must return.
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(max(deadline, clock()) + 2 * _POLL_S_MAX):
-                    await self.find_stable(views)
-                    ends, held_back = await self._wait_for_stable_offsets(views, deadline)
-
-        if held_back and self._warns:
-            names = await self._transactional_ids(min(timeout / 4, _NAMING_TIMEOUT_S))
-            for identity, held in held_back.items():
-                self._warn(identity, names.get(identity), held)
-        return ends
+        # A transaction may have committed during the wait, and may have records in other partitions too. Look
+        # up all ends once more. That lookup gets a little time even if the deadline has passed.
+        try:
+            async with _timeout_at(max(deadline, clock()) + 2 * _POLL_S_MAX):
+                await self.find_stable(views)
+        except TimeoutError:  # A leader was lost. The first ends include all that the read must return.
+            return ends
+        return await self._wait_for_stable_offsets(views, deadline)
 
     async def _wait_for_stable_offsets(
         self, views: Sequence[PartitionView], deadline: float
-    ) -> tuple[dict[PartitionView, int], _HeldBackBy]:
-        """Wait for what was committed at the latest lookup. Return the ends, and what is still held back."""
+    ) -> dict[PartitionView, int]:
+        """Wait for what was committed at the latest lookup, and return the last stable offsets."""
+        clock = asyncio.get_running_loop().time
         ends = {view: self._latest_responses[view].offset for view in views}
-        committed_ends = {view: self._latest_responses[view].committed_end for view in views}
-        blocked = [view for view in views if committed_ends[view] > ends[view]]
-        held_back: _HeldBackBy = {}
-        later_ends = await asyncio.gather(
+        blocked = [view for view in views if self._latest_responses[view].committed_end > ends[view]]
+        if not blocked:
+            return ends
+
+        blockers = await self._find_blockers(blocked, ends, earlier=[])
+        attempts = count(1)
+        while blockers and not self._is_abandoned():
+            self._on_waiting()
+            await self._report(blockers, deadline)
+            await asyncio.sleep(min(next(attempts) * _POLL_STEP_S, _POLL_S_MAX, max(deadline - clock(), 0)))
+
+            blocked = [view for blocker in blockers for view in blocker.held_back]
+            try:
+                async with _timeout_at(max(deadline, clock()) + _POLL_S_MAX):
+                    blockers = await self._find_blockers(blocked, ends, earlier=blockers)
+            except TimeoutError:
+                # A leader was lost. At the deadline, the error names what the leaders have last reported.
+                if clock() < deadline:
+                    raise
+        return ends
+
+    async def _find_blockers(
+        self, views: Sequence[PartitionView], ends: dict[PartitionView, int], earlier: Sequence[_Blocker]
+    ) -> list[_Blocker]:
+        """Update ``ends``, and return the transactions that still hold back committed records."""
+        responses = await asyncio.gather(
             *(
-                self._wait_for_stable_offset(view, committed_ends[view], deadline, held_back)
-                for view in blocked
+                self._cluster.call_leader(
+                    view, OpenTransactionsRequest(view.topic_id, view.index), timeout=LOOKUP_TIMEOUT_S
+                )
+                for view in views
             )
         )
-        return ends | dict(zip(blocked, later_ends, strict=True)), held_back
 
-    async def _wait_for_stable_offset(
-        self, view: PartitionView, committed_end: int, deadline: float, held_back: _HeldBackBy
-    ) -> int:
-        """Wait for a partition's last stable offset to reach ``committed_end``, and return its last value.
+        held_back: dict[Identity, dict[PartitionView, range]] = {}
+        for view, (state, _) in zip(views, responses, strict=True):
+            ends[view] = state.last_stable
+            # The log may have become shorter since the lookup, if the topic allows unclean elections.
+            committed_end = min(self._latest_responses[view].committed_end, state.committed)
+            if state.last_stable < committed_end:
+                oldest = state.open[0]  # The oldest open transaction holds back the last stable offset.
+                identity = Identity(oldest.producer_id, oldest.epoch)
+                held_back.setdefault(identity, {})[view] = range(state.last_stable, committed_end)
 
-        The wait ends early at the deadline, or once the blocking transaction is WAIT_AGE_S old. The offsets
-        that the transaction still holds back are then added to ``held_back``.
-        """
-        cluster = self._cluster
-        request = OpenTransactionsRequest(view.topic_id, view.index)
-        attempts = count(1)
-        state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
+        known = {blocker.identity: blocker for blocker in earlier}
+        now = asyncio.get_running_loop().time()
+        blockers = [known.get(identity) or _Blocker(identity, now) for identity in held_back]
+        for blocker in blockers:
+            blocker.held_back = held_back[blocker.identity]
+        return blockers
 
-        while True:
-            # The log may have become shorter than `committed_end`, if the topic allows unclean elections.
-            if state.last_stable >= min(committed_end, state.committed) or self._is_abandoned():
-                return state.last_stable
+    async def _report(self, blockers: Sequence[_Blocker], deadline: float) -> None:
+        """Log the transactions that delay the read, and raise IncompleteRead if it may wait no longer."""
+        clock = asyncio.get_running_loop().time
+        for blocker in blockers:
+            waited_s = clock() - blocker.seen_at
+            left_s = deadline - clock()
+            # With a short timeout, the id is looked up halfway, so that the error is not late.
+            if not blocker.is_looked_up and waited_s >= min(QUIET_WAIT_S, left_s):
+                await self._look_up_ids(blockers, min(max(left_s, _POLL_S_MAX), _NAMING_TIMEOUT_S))
 
-            # The oldest open transaction is the one that holds back the last stable offset.
-            oldest = state.open[0]
-            identity = Identity(oldest.producer_id, oldest.epoch)
-            # Measure its age by the leader's clock.
-            age_s = (state.now_ms - oldest.start_ms) / 1000
-            left_s = min(WAIT_AGE_S - age_s, deadline - asyncio.get_running_loop().time())
-            # This process cannot end its own transaction while it waits here.
-            if left_s <= 0 or cluster.identities.is_own_transaction(identity):
-                held = _HeldBack(view, range(state.last_stable, committed_end))
-                held_back.setdefault(identity, []).append(held)
-                return state.last_stable
+            is_own = self._cluster.identities.is_own_transaction(blocker.identity)
+            if left_s <= 0 or (is_own and waited_s >= OWN_WAIT_S):
+                raise IncompleteRead(
+                    f"this read cannot return all committed records, because {blocker}",
+                    hint=self._remedy_for(blocker, is_own=is_own),
+                )
+            if waited_s >= QUIET_WAIT_S and not blocker.is_logged:
+                blocker.is_logged = True
+                log.warning("this read waits, because %s (%s)", blocker, self._how_to_abort(blocker))
 
-            await asyncio.sleep(min(next(attempts) * _POLL_STEP_S, _POLL_S_MAX, left_s))
-            # If the leader is lost now, the wait still ends in time, with what the leader has last reported.
-            with suppress(TimeoutError):
-                async with asyncio.timeout_at(deadline + _POLL_S_MAX):
-                    state, _ = await cluster.call_leader(view, request, timeout=LOOKUP_TIMEOUT_S)
-
-    async def _transactional_ids(self, timeout: float) -> dict[Identity, str]:
-        """Return the transactional ids that the user may see and that the coordinators report in time."""
+    async def _look_up_ids(self, blockers: Sequence[_Blocker], timeout: float) -> None:
+        """Set the transactional ids that the user may see and that the coordinators report in time."""
         names: dict[Identity, str] = {}
 
         async def ask(view: PartitionView) -> None:
@@ -191,48 +229,32 @@ class ReadEnds:
             for row in response.transactions:
                 names[Identity(row.producer_id, row.epoch)] = row.transactional_id
 
-        # Without an id, the warning names the transaction by its producer.
+        # Without an id, messages name the transaction by its producer.
         with suppress(RaftlogError, TimeoutError):
             async with asyncio.timeout(timeout):
                 topic = await self._cluster.topic(TRANSACTIONS_TOPIC, timeout=LOOKUP_TIMEOUT_S)
                 await asyncio.gather(*map(ask, topic.partitions), return_exceptions=True)
-        return names
 
-    def _warn(self, identity: Identity, transactional_id: str | None, held_back: list[_HeldBack]) -> None:
-        """Warn that an open transaction keeps the read from getting these offsets, and suggest a remedy."""
-        held_back.sort(key=lambda part: (part.view.topic, part.view.index))
-        ranges = ", ".join(
-            f"{offsets[0]} to {offsets[-1]} of {view}" for view, offsets in held_back[:_PARTITIONS_NAMED_MAX]
-        )
-        if len(held_back) > _PARTITIONS_NAMED_MAX:
-            ranges += f" and more in {len(held_back) - _PARTITIONS_NAMED_MAX} other partitions"
+        for blocker in blockers:
+            blocker.is_looked_up = True
+            blocker.transactional_id = names.get(blocker.identity, blocker.transactional_id)
 
-        remedy = self._remedy_for(identity, transactional_id, topic=held_back[0].view.topic)
+    def _remedy_for(self, blocker: _Blocker, *, is_own: bool) -> str:
+        if is_own:
+            return "this process has opened the transaction, so read before it begins or after it has ended"
+        return f"read again, or with a longer timeout; {self._how_to_abort(blocker)}"
 
-        transaction = (
-            f"of producer {identity.producer_id}" if transactional_id is None else repr(transactional_id)
-        )
-        log.warning(
-            "this read lacks committed records, because the open transaction %s holds back the offsets "
-            "%s. %s",
-            transaction,
-            ranges,
-            remedy,
-        )
+    def _how_to_abort(self, blocker: _Blocker) -> str:
+        cluster = self._cluster.name
+        prefix = "if its producer has died, it ends at its timeout, or"
+        if blocker.transactional_id is not None:
+            abort = shell_command("raftlog transactions abort", blocker.transactional_id, cluster=cluster)
+            return f"{prefix} with {abort}"
 
-    def _remedy_for(self, identity: Identity, transactional_id: str | None, topic: str) -> str:
-        """Return a sentence that says what to do about an open transaction that holds back a read."""
-        cluster = self._cluster
-        if cluster.identities.is_own_transaction(identity):
-            return "This process has opened the transaction, so read again once it has ended"
-        if transactional_id is not None:
-            abort_command = shell_command(
-                "raftlog transactions abort", transactional_id, cluster=cluster.name
-            )
-            return f"Read again once it has ended. If its producer has died, end it with {abort_command}"
+        topic = min(view.topic for view in blocker.held_back)
+        find = shell_command("raftlog transactions list", topic=topic, cluster=cluster)
+        return f"{prefix} you can find it with {find} and abort it"
 
-        list_command = shell_command("raftlog transactions list", topic=topic, cluster=cluster.name)
-        return (
-            f"Read again once it has ended. If its producer has died, find it with {list_command} and "
-            "abort it"
-        )
+
+def _timeout_at(deadline: float) -> asyncio.Timeout:
+    return asyncio.timeout_at(None if deadline == inf else deadline)

@@ -312,18 +312,20 @@ class Consumer(Handle, Generic[ValueT]):
         Args:
             until: Pass "end" to stop after the records that are committed when the first record is
                 requested. For a partition that is assigned later, that later time counts. If an open
-                transaction holds back such records, the iteration waits until it has ended or is ten seconds
-                old, unless it belongs to this process. Otherwise it stops there, and logs a warning. A group
+                transaction holds back such records, the iteration waits until it has ended. A group
                 member first waits for its share of the partitions, which other members may have to give up.
                 It ends only after a new heartbeat from every other owner of its topics, so it takes over the
                 partitions of a dead one. If live members own all partitions, it returns nothing. If
                 compaction passes the end during the read, a consumer without a group continues as far as
                 compaction has got, and a group gets the newer records in its next run. With None the
                 iteration continues forever.
-            idle_timeout: Stop when no record has arrived for this many seconds. This also limits the wait for
-                an open transaction. With ``until="end"``, a warning names the unfinished partitions.
+            idle_timeout: Stop when no record has arrived for this many seconds. With ``until="end"``, the
+                iteration raises IncompleteRead instead, unless only paused partitions are unfinished.
 
         Raises:
+            IncompleteRead: ``idle_timeout`` has expired before the end, or a transaction of this process has
+                held back committed records for ten seconds. The iteration can continue afterwards.
+            UnknownTopic: A topic was deleted before it had been read to its end.
             RequestTimeout, ConnectionLost: The ends could not be looked up within 30 seconds.
             ConfigError: ``until`` is neither "end" nor None.
             OffsetOutOfRange: Compaction has passed the end more than ten times.

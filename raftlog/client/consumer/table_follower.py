@@ -56,9 +56,9 @@ would have neither. The number is limited because the end of a busy topic never 
 is shorter than the previous one. After that, the ends move only if the brokers report that compaction has
 passed them.
 """
-_WAIT_SHARE: Final = 0.75
-"""The share of its timeout for which ``catch_up`` may wait for an open transaction. The rest is needed to
-name the transaction in the warning, and to apply the records before it.
+_WAIT_SHARE: Final = 0.9
+"""The share of its timeout for which ``catch_up`` waits for an open transaction. The error that names the
+transaction then comes before the general one.
 """
 _MIRROR_POLL_S: Final = 0.5
 _CONFIG: Final = ConsumerConfig(auto_offset_reset="none")
@@ -97,6 +97,10 @@ class TableFollower:
         self._records_read = 0
         """The number of records read so far. While the load waits for a mirror, only the incomplete
         partitions count, or a busy partition would keep the wait for a blocked one from timing out.
+        """
+        self._transaction_checks = 0
+        """How often a leader has reported that an open transaction still holds back records. The load counts
+        that as progress, so that it outwaits the transaction of a dead producer.
         """
         self._topic_id: bytes | None = None
         """The id of the topic that the visible rows come from."""
@@ -145,6 +149,7 @@ class TableFollower:
             self._cluster, _CONFIG, (self._topic,), loop=loop, call_soon=loop.call_soon, clock=loop.time
         )
         core.on_missed_tombstones = raise_missed
+        core.assignment.on_waiting = self._note_waiting_for_transaction
         builder = self._format.new_builder()
 
         try:
@@ -199,6 +204,10 @@ class TableFollower:
         finally:
             self._visible_core = None
             await core.close()
+
+    def _note_waiting_for_transaction(self) -> None:
+        self._transaction_checks += 1
+        self._progress_waiters.wake()
 
     def _publish(self, rows: Rows, core: ConsumerCore, topic_id: bytes | None) -> None:
         """Make the rows that ``core`` has loaded visible."""
@@ -260,15 +269,16 @@ class TableFollower:
         Raises:
             UnknownTopic: The topic does not exist.
             RequestTimeout: No record has arrived for ``LOOKUP_TIMEOUT_S`` seconds.
+            IncompleteRead: A transaction of this process holds back committed records.
             Closed: The table is closed.
         """
         seen = -1
 
         def has_progressed() -> bool:
-            return self.is_loaded or self._records_read > seen
+            return self.is_loaded or self._records_read + self._transaction_checks > seen
 
         while not self.is_loaded:
-            seen = self._records_read
+            seen = self._records_read + self._transaction_checks
             if not await self._wait_for(has_progressed, LOOKUP_TIMEOUT_S):
                 raise self._load_timeout_error()
         self._raise_if_stopped()
@@ -311,13 +321,11 @@ class TableFollower:
                         core.read_added_partitions()
                 if ends is None:
                     left_s = deadline.left()
-                    # Spend only a part of the time on waiting for open transactions. The rest is needed to
-                    # apply the records.
                     wait_s = None if left_s is None else left_s * _WAIT_SHARE
                     ends = await self._run_on_current_core(
                         lambda core: core.assignment.end_offsets(timeout=wait_s)
                     )
-        except RequestTimeout:  # a leader did not respond: keep that more specific error
+        except RequestTimeout:  # This error is more specific: it names a leader or an open transaction.
             raise
         except TimeoutError:
             raise self._catch_up_timeout_error() from None

@@ -13,7 +13,7 @@ from typing import Any, Final
 from raftlog.client.work import gate
 from raftlog.client.work.failure_streak import EXHAUSTED_FAILURES_MAX
 from raftlog.client.work.work import Work
-from raftlog.config import ProcessConfig
+from raftlog.config import ConsumerConfig, ProcessConfig
 from raftlog.errors import ConfigError, WorkerDied
 from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord
@@ -28,6 +28,7 @@ log = logging.getLogger("raftlog.client")
 _BREAKABLE_FAILURES_MAX: Final = 10
 """The default of ``failures_max`` with ``retries``, for a worker that holds something which can break."""
 
+_TASK_CONSUMER_SETTINGS: Final = ({}, {"auto_offset_reset": "earliest"})
 _RESERVED: Final = frozenset(
     {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms", "auto_commit"}
     | {"on_assigned", "on_revoked", "on_lost", "key_serializer"}
@@ -252,10 +253,10 @@ def _check_order(work: Work) -> None:
             f"{config.semantics!r} and {config.order!r}"
         )
     if config.order != "partition":
-        if len(work.source) != 1 or config.consumer:
+        if len(work.source) != 1 or ConsumerConfig.given_in(config.consumer) not in _TASK_CONSUMER_SETTINGS:
             raise ConfigError(
                 f"order={config.order!r} processes records as tasks, so it requires exactly one source "
-                "topic and does not accept consumer settings"
+                "topic, and accepts no consumer settings except auto_offset_reset='earliest'"
             )
         work.queue_config()
 

@@ -30,6 +30,7 @@ from raftlog.processing.mirror.source import MirrorSource
 from raftlog.processing.source_protocol import POLL_S, RejectedOutput, Source
 from raftlog.processing.sources.partition_source import PartitionSource
 from raftlog.processing.sources.retrying_source import RetryingSource
+from raftlog.processing.sources.skipped_tasks import SkippedTasks
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.processing.sources.task_results import send_task_results
 from raftlog.queues.core import QueueCore
@@ -61,6 +62,7 @@ class TaskSource:
         self._work = work
         self._config = work.config
         self._calls = calls
+        self._skipped = SkippedTasks(cluster, work)
 
         self._pending: list[Item[Task]] = []
         """The tasks that are submitted but not yet collected."""
@@ -86,6 +88,10 @@ class TaskSource:
 
         # Unlike queue.worker(), this call times out, so the caller can still stop the loop.
         self._view = await queue.context.open()
+        await self._skipped.look_up()
+        self._skipped.check()
+        stack.callback(asyncio.create_task(self._skipped.keep_looking_up()).cancel)
+
         room = None if self._calls.is_sequential else 1
         self._receiver = TaskReceiver(await queue.worker(), room, config.batch_records, PREFETCH_S)
         self._calls.running.check_s = STUCK_CHECK_INTERVAL_S
@@ -112,6 +118,7 @@ class TaskSource:
             await self._receive()
         if is_stopping:
             return
+        self._skipped.check()
 
         if self._waiting_to_run_alone and not self._active_items():
             self._submit([self._waiting_to_run_alone.popleft()], may_wait=False)
@@ -286,4 +293,7 @@ class TaskSource:
             unfinished_count = partition.waiting + partition.running + partition.delayed
             if unfinished_count and partition.start < ends.get(partition.partition, 0):
                 return False
+
+        await self._skipped.look_up()
+        self._skipped.check()
         return len(described.partitions) >= len(ends)

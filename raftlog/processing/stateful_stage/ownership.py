@@ -150,7 +150,9 @@ class OwnedPartitions:
         """Join the group, and register the cleanup on ``stack``."""
         work = self._work
         # The state decides where reading starts. The consumer resets only if retention has overtaken it.
-        settings: dict[str, Any] = {"auto_offset_reset": "earliest"}
+        settings: dict[str, Any] = {}
+        if work.consumer_config().skips_missing_records:
+            settings["auto_offset_reset"] = "earliest"
         # A join needs the same partition of every source in one worker, which the range assignor ensures.
         if len(work.source) > 1:
             settings["assignor"] = "range"
@@ -288,7 +290,10 @@ class OwnedPartitions:
 
     def _seek(self, part: PartitionState) -> None:
         for source in part.inputs:
-            self._consumer._core.seek(source.place, source.offset)
+            if self._state_topic.first_offsets.get(source.place) == source.offset:
+                self._consumer._core.begin_at(source.place, source.offset)
+            else:
+                self._consumer._core.seek(source.place, source.offset)
 
     def roll_back(self) -> None:
         """Return all partitions to their last commit."""

@@ -76,6 +76,8 @@ class StateTopic:
         self.name: Final = state_topic_of(work.group)
         self.advice: Final = Advice(work, self.name, cluster.name)
         self.sources: list[TopicView] = []
+        self.first_offsets: dict[TopicPartition, int] = {}
+        """The start of each input in which this worker has begun at the first record, without progress."""
         self._cluster = cluster
         self._work = work
         self.operator: Final = operator
@@ -630,6 +632,7 @@ class StateTopic:
         """
         finder = OffsetFinder(self._cluster, READ_UNCOMMITTED)
         start = await finder.find(view, OFFSET_EARLIEST)
+        self.first_offsets[TopicPartition(view.topic, view.index)] = start
         progress = InputProgress(view.topic_id.hex(), start)
         if view.topic in self._work.regrouped:
             # The table is read from the internal topic of a ``regroup`` stage. If that topic no longer starts
@@ -648,7 +651,10 @@ class StateTopic:
         reset = RESETS[ConsumerConfig(**settings).auto_offset_reset]
         if reset is None:
             raise OffsetOutOfRange(f"the group has no offset for {view}, and auto_offset_reset is 'none'")
-        return await OffsetFinder(self._cluster).find(view, reset)
+        start = await OffsetFinder(self._cluster).find(view, reset)
+        if reset == OFFSET_EARLIEST:
+            self.first_offsets[TopicPartition(view.topic, view.index)] = start
+        return start
 
 
 async def last_progress_record(cluster: ClusterClient, isolation: int, view: PartitionView) -> Record | None:
@@ -741,7 +747,8 @@ async def read_batches(
         MissedTombstones: ``needs_tombstones`` is set, and compaction has removed tombstones before they were
             read.
     """
-    async with Consumer[bytes](cluster, (), ConsumerConfig(assign=(place,))) as consumer:
+    config = ConsumerConfig(assign=(place,), auto_offset_reset="earliest")
+    async with Consumer[bytes](cluster, (), config) as consumer:
         consumer._core.poll_stop_offsets = {place: end}
         consumer._core.tombstones.is_enabled = needs_tombstones
         consumer._core.on_missed_tombstones = raise_missed

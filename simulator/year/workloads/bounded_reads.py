@@ -9,9 +9,7 @@ from typing import Final
 
 from raftlog import aio
 from raftlog.record.types import RecordMetadata
-from raftlog.util.names import ONCE_PREFIX
-from simulator.checks.bounded_reads import BoundedReader, recorded_warnings
-from simulator.checks.observed_state import Violation
+from simulator.checks.bounded_reads import BoundedReader
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "bounded"
@@ -21,18 +19,18 @@ _KINDS: Final = ("consumer", "table", "dataset")
 """The reads that keep nothing between visits, as a job in a new process does."""
 _ENDINGS: Final = ("commit", "abort", "commit", "abort", "abandon")
 _OPEN_S: Final = 0.3
+_TIMEOUT_MS: Final = 10_000
 _VALUE_BYTES: Final = 6000
 """Large enough that the brokers' journals reach their full size early, even without other workloads."""
 
 
 class BoundedReads(Workload):
-    """The read gets the day's records, unless the transaction was abandoned. It must then warn."""
+    """The read gets the day's records, and outwaits a transaction that was abandoned."""
 
     name = "bounded"
 
     def set_up(self, stack: ExitStack) -> None:
         self.site.create_topic(_TOPIC)
-        self._warnings = stack.enter_context(recorded_warnings())
         self._has_input = False
 
     async def feed(self) -> None:
@@ -51,16 +49,13 @@ class BoundedReads(Workload):
             site.kill(_TASK)
         else:
             site.loop.run_as(_TASK, self._end(txn, ending))
-        warnings = self._warnings.by_node[_READER]
-        reader = BoundedReader(site.connect(_READER), _TOPIC, committed, warnings, site.counts)
-        if bool(site.run(_READER, reader.check(kind))) != (ending == "abandon"):
-            raise Violation(f"bounded read: after a transaction's {ending}, a {kind} has warned: {warnings}")
+        reader = BoundedReader(site.connect(_READER), _TOPIC, committed, site.counts)
+        site.run(_READER, reader.check(kind))
         site.kill(_READER)
-        if ending == "abandon":  # as the warning advises
-            site.run(self.writer, self.log.abort_transaction(f"{ONCE_PREFIX}in the way on day {site.day}"))
 
     async def _open(self) -> aio.OnceTransaction:
-        txn = await self.site.connect(_TASK).once(f"in the way on day {self.site.day}").begin()
+        name = f"in the way on day {self.site.day}"
+        txn = await self.site.connect(_TASK).once(name, transaction_timeout_ms=_TIMEOUT_MS).begin()
         await (await txn.send(_TOPIC, b"", key=b"in the way"))
         return txn
 

@@ -58,7 +58,12 @@ from raftlog.net.rpc_cluster import (
     ImageRequest,
     ReportRequest,
 )
-from raftlog.net.rpc_losses import AcceptLossesRequest, AcknowledgeLossesRequest, StoreLossRequest
+from raftlog.net.rpc_losses import (
+    AcceptLossesRequest,
+    AcknowledgeLossesRequest,
+    FindSkippedRequest,
+    StoreLossRequest,
+)
 from raftlog.net.rpc_processors import (
     CountDeadLettersRequest,
     GroupStatusRequest,
@@ -259,6 +264,7 @@ STRATEGIES: dict[type[Any], st.SearchStrategy[Any]] = {
     rpc_points.SavePointRequest: st.builds(rpc_points.SavePointRequest, names, wait_ms=numbers),
     rpc_points.CloseTopicRequest: st.builds(rpc_points.CloseTopicRequest, st.binary(max_size=16)),
     rpc_points.ExpirePointsRequest: st.builds(rpc_points.ExpirePointsRequest, numbers),
+    FindSkippedRequest: st.builds(FindSkippedRequest, names),
     StoreLossRequest: st.builds(StoreLossRequest, names, st.just("skipped") | names, numbers),
     AcknowledgeLossesRequest: st.builds(
         AcknowledgeLossesRequest, st.dictionaries(numbers, numbers, max_size=2)

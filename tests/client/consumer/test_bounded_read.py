@@ -1,4 +1,4 @@
-"""Tests that a bounded read ends by itself only when it is complete, or else logs what it lacks."""
+"""Tests that a bounded read ends by itself only when it is complete, or else raises an error."""
 
 from __future__ import annotations
 
@@ -11,9 +11,8 @@ from msgspec.structs import replace
 import raftlog
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, OwnedPartitions
-from raftlog.errors import RaftlogError, UnknownTopic
+from raftlog.errors import IncompleteRead, RaftlogError, UnknownTopic
 from raftlog.net.rpc import JOIN_EPOCH, GroupHeartbeatRequest
-from simulator.checks.bounded_reads import recorded_warnings
 from simulator.environment.sim_cluster import broker_name
 from tests.client.idle_world import IdleWorld
 
@@ -28,10 +27,14 @@ each_kind = pytest.mark.parametrize(
 class World(IdleWorld):
     """Has the topic "t" with four partitions, which the group "g" reads."""
 
-    def __init__(self, warnings):
+    def __init__(self, caplog):
         super().__init__()
-        self.warnings = warnings.by_node["reader"]
+        self._caplog = caplog
         self.run(self.log.create_topic("t", len(ALL)))
+
+    @property
+    def warnings(self):
+        return [each for each in self._caplog.messages if each.startswith("the read")]
 
     def fill(self):
         for partition in ALL:
@@ -79,8 +82,8 @@ class World(IdleWorld):
 
 
 @pytest.fixture
-def world():
-    with recorded_warnings() as warnings, World(warnings) as made:
+def world(caplog):
+    with World(caplog) as made:
         yield made
 
 
@@ -167,7 +170,7 @@ async def read_to_end(consumer):
     return [each.partition async for each in consumer.records("end")]
 
 
-def test_a_static_member_that_is_away_causes_a_warning_instead_of_a_wait(world):
+def test_a_static_member_that_is_away_is_awaited_until_its_session_expires(world):
     consumer = world.open_reader()
     (replica,) = (each for each in world.cluster.brokers[0].replicas if isinstance(each, GroupReplica))
     for epoch in (JOIN_EPOCH, LEAVE_STATIC_EPOCH):
@@ -177,11 +180,10 @@ def test_a_static_member_that_is_away_causes_a_warning_instead_of_a_wait(world):
         world.wait(0.5)
     world.fill()
     partitions, seconds = world.read_with(consumer)
-    assert (len(partitions), seconds < 1) == (2, True)
+    assert partitions == ALL
+    assert 50 < seconds < 65
     (warning,) = world.warnings
-    assert "is incomplete" in warning
     assert "is a static member that is away" in warning
-    assert all(f"t[{each}]" in warning for each in ALL if each not in partitions)
 
 
 def test_a_read_does_not_wait_for_a_coordinator_that_ignores_roll_calls(world, monkeypatch):
@@ -207,10 +209,10 @@ def test_idle_timeout_names_the_partitions_of_a_dead_owner(world):
     world.member("frozen")
     world.loop.pause("frozen")
     world.fill()
-    assert world.read(idle_timeout=1)[0] == []
-    (warning,) = world.warnings
-    assert "is incomplete, because idle_timeout=1 has ended it" in warning
-    assert "the owner of t[0], t[1], t[2], t[3] (client 'frozen'" in warning
+    with pytest.raises(IncompleteRead, match="is incomplete after idle_timeout=1") as raised:
+        world.read(idle_timeout=1)
+    assert "the owner of t[0], t[1], t[2], t[3] (client 'frozen'" in raised.value.message
+    assert world.read()[0] == ALL
 
 
 def test_idle_timeout_names_the_partitions_whose_offsets_a_transaction_holds(world):
@@ -227,23 +229,18 @@ def test_idle_timeout_names_the_partitions_whose_offsets_a_transaction_holds(wor
     world.run(die_in_a_transaction(), "worker")
     world.loop.kill("worker")
     world.wait(2)
-    partitions, _ = world.read(idle_timeout=2)
-    (warning,) = world.warnings
-    assert partitions != ALL
-    assert all(f"t[{each}]" in warning for each in ALL if each not in partitions)
-    assert "an open transaction" in warning
+    with pytest.raises(IncompleteRead, match=r"it lacks t\[.*an open transaction"):
+        world.read(idle_timeout=2)
 
 
-def test_idle_timeout_names_a_paused_partition_of_a_consumer_without_a_group(world):
+def test_idle_timeout_ends_a_read_that_lacks_only_a_paused_partition(world):
     consumer = world.open_reader(group=None, auto_commit=False)
     world.run(consumer.pause(("t", 2)), "reader")
     world.fill()
     assert world.read_with(consumer, idle_timeout=1)[0] == [0, 1, 3]
-    (warning,) = world.warnings
-    assert warning.endswith("it lacks t[2] from offset 0, which the program has paused")
 
 
-def test_idle_timeout_does_not_warn_about_a_complete_read(world):
+def test_idle_timeout_does_not_fail_a_complete_read(world):
     world.member("other")
     assert world.read(idle_timeout=0.1)[0] == []
     assert world.warnings == []
@@ -266,7 +263,7 @@ def test_a_member_that_only_reads_to_the_end_finds_the_recreated_topic(world, de
 
 
 @pytest.mark.parametrize("event", ["deletion", "recreation", "new member"])
-def test_a_member_warns_if_it_loses_unfinished_partitions_to_a_deletion(world, event):
+def test_a_member_raises_if_it_loses_unfinished_partitions_to_a_deletion(world, event):
     consumer = world.open_reader()
     world.fill()
     records = consumer.records("end")
@@ -285,9 +282,11 @@ def test_a_member_warns_if_it_loses_unfinished_partitions_to_a_deletion(world, e
     if event == "recreation":
         world.topics("t")
     world.wait(10)
-    assert len(world.run(read_rest(), "reader")) < len(ALL) - 1
-    expected = [] if event == "new member" else [True]
-    assert [each.endswith("whose topic was deleted") for each in world.warnings] == expected
+    if event == "new member":
+        assert len(world.run(read_rest(), "reader")) < len(ALL) - 1
+    else:
+        with pytest.raises(UnknownTopic, match="whose topic was deleted"):
+            world.run(read_rest(), "reader")
 
 
 @pytest.mark.parametrize("group", [None, "g"])

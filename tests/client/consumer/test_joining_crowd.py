@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
+from raftlog.broker.coordinators import heartbeat_steps
+from raftlog.errors import ConfigError
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
+from tests.client.idle_world import IdleWorld
 
 
 def test_assignment_returns_if_the_consumer_has_partitions_to_give_up():
@@ -28,3 +33,19 @@ def test_assignment_returns_if_the_consumer_has_partitions_to_give_up():
         world.loop.run_for(3.0)
         assert len(asking.result()) <= 1
         hanging.gate.set()
+
+
+def test_assignment_raises_at_once_if_the_group_is_full(monkeypatch):
+    async def join(log):
+        async with log.consumer("t", group="g") as first:
+            assert await first.assignment() == [("t", 0)]
+            async with log.consumer("t", group="g") as second:
+                with pytest.raises(ConfigError, match="members"):
+                    await second.assignment()
+
+    monkeypatch.setattr(heartbeat_steps, "MEMBERS_MAX", 1)
+    with IdleWorld() as world:
+        world.topics("t")
+        began = world.loop.time()
+        world.run(join(world.log))
+        assert world.loop.time() - began < 5

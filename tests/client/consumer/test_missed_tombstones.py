@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog.broker.requests import fetch_response
+from raftlog.errors import OffsetOutOfRange
 from tests.client.tombstone_kit import TOPIC, TombstoneWorld, warnings_in
 
 PLACE = TOPIC, 0
@@ -54,12 +55,15 @@ def suspend_over_a_deletion(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("settings", [{}, {"auto_offset_reset": "none"}], ids=["default", "no reset"])
-def test_a_group_is_warned_once_and_continues(world, caplog, settings):
+def test_a_group_gets_an_error_until_it_allows_skipping(world, caplog, settings):
     consume(world)
     world.delete()
     world.send(TOPIC, b"new", key=b"next")
     world.expire_tombstones()
-    assert consume(world, 1, **settings) == [b"next"]
+    for _ in range(2):
+        with pytest.raises(OffsetOutOfRange, match="pass auto_offset_reset='earliest'"):
+            consume(world, 1, **settings)
+    assert consume(world, 1, auto_offset_reset="earliest") == [b"next"]
     assert set(consume(world, **settings)) == {b"filler"}
     (warning,) = warnings_in(caplog)
     assert "group g: compaction has removed tombstones of prices[0] between offsets 2 and 2" in warning
@@ -88,8 +92,9 @@ def test_a_restart_during_the_first_read_is_no_alarm(world, caplog, commit):
     assert warnings_in(caplog) == []
     world.delete(b"kept")
     world.expire_tombstones()
-    consume(world, commit=commit)
-    assert len(warnings_in(caplog)) == 1
+    with pytest.raises(OffsetOutOfRange, match="tombstones"):
+        consume(world, commit=commit)
+    consume(world, commit=commit, auto_offset_reset="earliest")
     assert [each.metadata for each in world.run(world.log.describe_group("g")).offsets] == [""]
 
 
@@ -105,8 +110,14 @@ def test_a_seek_to_an_offset_resumes_and_a_seek_to_a_time_begins(world, caplog):
     first_ms = world.loop.wall_ms() - 30 * 86_400_000
     assert world.run(read(lambda consumer: consumer.seek_to_time(first_ms))) == b"kept"
     assert warnings_in(caplog) == []
-    assert world.run(read(lambda consumer: consumer.seek(PLACE, 2))) == b"second"
-    assert len(warnings_in(caplog)) == 1
+
+    async def resume_and_begin_again(consumer):
+        await consumer.seek(PLACE, 2)
+        with pytest.raises(OffsetOutOfRange, match=r"seek_to_beginning\(\('prices', 0\)\)"):
+            await consumer.poll(30)
+        await consumer.seek_to_beginning(PLACE)
+
+    assert world.run(read(resume_and_begin_again)) == b"kept"
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Tests that a bounded read includes what was committed before it began, or warns that some is held back."""
+"""Tests that a bounded read includes what was committed before it began, or raises an error."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from raftlog.api.extension import cluster_of
 from raftlog.broker.requests import coordinator_requests
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.client.consumer.read_ends import WAIT_AGE_S, ReadEnds
+from raftlog.client.consumer.read_ends import OWN_WAIT_S, QUIET_WAIT_S, ReadEnds
 from raftlog.data.spans import resolve
+from raftlog.errors import IncompleteRead
 from raftlog.net.rpc import ListOffsetsRequest
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
-from simulator.checks.bounded_reads import KINDS, BoundedReader, recorded_warnings
+from simulator.checks.bounded_reads import KINDS, BoundedReader
 from tests.client.idle_world import IdleWorld
 
 AT_ONCE_S = 0.5
@@ -26,12 +27,16 @@ AT_ONCE_S = 0.5
 class World(IdleWorld):
     """Has the topic "t", and keeps track of what was committed to it."""
 
-    def __init__(self, warnings, **options):
+    def __init__(self, caplog, **options):
         super().__init__(**options)
-        self.warnings = warnings.by_node["reader"]
+        self._caplog = caplog
         self.places = {}
         self.topics("t")
         self.write(b"before")
+
+    @property
+    def warnings(self):
+        return [each for each in self._caplog.messages if each.startswith("this read")]
 
     def write(self, key):
         async def write():
@@ -72,15 +77,14 @@ class World(IdleWorld):
         return self.timed(read())
 
     def check(self, kind):
-        """Return the committed keys that a read has missed, and its duration."""
-        return self.timed(
-            BoundedReader(self.log_of("reader"), "t", self.places, self.warnings, Counter()).check(kind)
-        )
+        """Check that a read returns all committed keys, and return its duration."""
+        _, seconds = self.timed(BoundedReader(self.log_of("reader"), "t", self.places, Counter()).check(kind))
+        return seconds
 
 
 @pytest.fixture
-def world():
-    with recorded_warnings() as warnings, World(warnings) as made:
+def world(caplog):
+    with World(caplog) as made:
         yield made
 
 
@@ -110,8 +114,7 @@ def test_a_read_waits_for_a_young_transaction(world, kind):
     world.later(4, txn.abort)
     if kind == "catch_up":  # Its table is loaded when the first transaction ends.
         world.later(1, lambda: hold_back_again(world))
-    assert world.check(kind)[0] == []
-    assert world.warnings == []
+    assert world.check(kind) > 3
 
 
 async def hold_back_again(world):
@@ -123,21 +126,29 @@ async def hold_back_again(world):
 
 
 @each_kind()
-def test_a_read_warns_about_an_abandoned_transaction(world, kind):
+def test_a_read_outwaits_an_abandoned_transaction_and_says_so(world, kind):
     world.open()
     world.write(b"behind")
     world.loop.kill("app")
-    world.wait(7)
-    missing, seconds = world.check(kind)
-    assert missing == [b"behind"]
-    assert 2.5 < seconds < WAIT_AGE_S - 2
+    assert 59 < world.check(kind) < 70
     assert world.warnings == [
-        "this read lacks committed records, because the open transaction 'raftlog.once/open' holds back the "
-        "offsets 1 to 2 of t[0]. Read again once it has ended. If its producer has died, end it with "
-        f"`raftlog transactions abort raftlog.once/open --cluster {world.cluster.plan.cluster_name}`"
+        "this read waits, because the open transaction 'raftlog.once/open' holds back the offsets 1 to 2 of "
+        "t[0] (if its producer has died, it ends at its timeout, or with "
+        f"`raftlog transactions abort raftlog.once/open --cluster {world.cluster.plan.cluster_name}`)"
     ]
-    world.run(world.log.abort_transaction("raftlog.once/open"))
-    assert world.read()[0] == [b"before", b"behind"]
+
+
+def test_aborting_the_transaction_ends_the_wait(world):
+    world.open()
+    world.write(b"behind")
+    world.later(5, lambda: world.log.abort_transaction("raftlog.once/open"), "admin")
+    assert world.read() == ([b"before", b"behind"], pytest.approx(5, abs=AT_ONCE_S))
+
+
+def test_a_short_wait_is_not_logged(world):
+    world.later(QUIET_WAIT_S / 2, world.open().abort)
+    world.write(b"behind")
+    assert (world.read()[0], world.warnings) == ([b"before", b"behind"], [])
 
 
 @each_kind()
@@ -147,9 +158,8 @@ def test_a_read_neither_waits_nor_warns_if_nothing_committed_lies_behind(world, 
     world.run(earlier.commit(), "app")  # Only its marker lies behind.
     world.run(world.open("aborted").abort(), "app")
     world.open("also open")
-    missing, seconds = world.check(kind)
-    assert (missing, world.warnings) == ([], [])
-    assert seconds < WAIT_AGE_S / 2
+    assert world.check(kind) < 5
+    assert world.warnings == []
 
 
 def test_a_transaction_that_commits_during_the_wait_is_read_whole(world):
@@ -180,29 +190,59 @@ def test_a_read_does_not_wait_for_a_transaction_that_began_after_its_second_look
 
     world.later(3, hold_back_a_third_time)
     keys, seconds = world.read()
-    assert (keys, world.warnings) == ([b"before", b"behind", b"second", b"behind both"], [])
+    assert keys == [b"before", b"behind", b"second", b"behind both"]
     assert seconds < 7 + AT_ONCE_S
 
 
-def test_a_read_does_not_wait_for_its_own_process(world):
+@each_kind()
+def test_a_read_raises_if_its_own_process_holds_records_back(world, kind):
     txn = world.open(node="reader")
     world.write(b"behind")
-    keys, seconds = world.read()
-    assert keys == [b"before"]
-    assert seconds < AT_ONCE_S
-    assert "This process has opened the transaction, so read again once it has ended" in world.warnings.pop()
+    began = world.loop.time()
+    with pytest.raises(IncompleteRead, match="this process has opened the transaction"):
+        world.check(kind)
+    assert OWN_WAIT_S <= world.loop.time() - began < OWN_WAIT_S + 2
     world.run(txn.commit(), "reader")
-    assert (world.read()[0], world.warnings) == ([b"before", b"open", b"behind"], [])
+    assert world.check(kind) < 5
+
+
+def test_a_read_waits_for_a_short_transaction_of_another_task_in_its_process(world):
+    txn = world.open(node="reader")
+    world.write(b"behind")
+    world.later(3, txn.commit, "reader")
+    assert world.read()[0] == [b"before", b"open", b"behind"]
+
+
+def test_a_table_whose_load_was_held_back_can_load_again(world):
+    txn = world.open(node="reader")
+    world.write(b"behind")
+    table = world.call(lambda: world.log_of("reader").table("t"), "reader")
+    with pytest.raises(IncompleteRead):
+        world.run(table.catch_up(), "reader")
+    world.run(txn.abort(), "reader")
+    world.run(table.catch_up(), "reader")
+    assert set(table) == {b"before", b"behind"}
 
 
 @pytest.mark.parametrize("group", [None, "g"])
-def test_idle_timeout_ends_the_wait_with_a_warning(world, group):
-    world.open()
+def test_idle_timeout_ends_the_wait_with_an_error_and_the_read_can_continue(world, group):
+    txn = world.open()
     world.write(b"behind")
-    keys, seconds = world.read(idle_timeout=2, group=group)
-    assert keys == [b"before"]
-    assert 2 <= seconds < 3
-    assert len(world.warnings) == 1
+
+    async def read():
+        async with world.log_of("reader").consumer("t", group=group) as consumer:
+            records = consumer.records("end", idle_timeout=2)
+            began = world.loop.time()
+            with pytest.raises(IncompleteRead, match="once/open' holds back the offsets 1 to 2"):
+                await anext(records)
+            if group:
+                await consumer.commit()
+            assert 2 <= world.loop.time() - began < 2 + AT_ONCE_S
+
+            world.later(0, txn.abort)
+            return [each.key async for each in records]
+
+    assert world.run(read(), "reader") == [b"before", b"behind"]
 
 
 def test_losing_the_leader_does_not_prolong_the_wait(world):
@@ -217,20 +257,25 @@ def test_losing_the_leader_does_not_prolong_the_wait(world):
     world.open()
     world.write(b"behind")
     world.later(1, kill)
-    ends, seconds = world.timed(find())
-    assert (ends, len(world.warnings)) == ([1], 1)
-    assert 2 <= seconds < 3
+    began = world.loop.time()
+    with pytest.raises(IncompleteRead):
+        world.timed(find())
+    assert 2 <= world.loop.time() - began < 3
 
 
-def test_catch_up_warns_within_its_timeout(world):
+def test_catch_up_names_the_transaction_within_its_timeout(world):
     async def load():
         return await world.log_of("reader").table("t").__aenter__()
 
     table, _ = world.timed(load())
     world.open()
     world.write(b"behind")
-    assert 1 < world.timed(table.catch_up(timeout=2))[1] < 2
-    assert (list(table), len(world.warnings)) == ([b"before"], 1)
+    began = world.loop.time()
+    with pytest.raises(IncompleteRead, match="once/open"):
+        world.timed(table.catch_up(timeout=2))
+    assert 1 < world.loop.time() - began <= 2
+    world.timed(table.catch_up(timeout=None))
+    assert set(table) == {b"before", b"behind"}
 
 
 def test_closing_the_consumer_ends_the_wait(world):
@@ -304,10 +349,11 @@ def test_a_hanging_transaction_is_named_by_its_producer(world, monkeypatch):
     monkeypatch.setattr(coordinator_requests, "_describe_transactions", no_transactions)
     world.cluster.stop_broker(0)
     world.cluster.start_broker(0)
-    world.read(idle_timeout=5)
+    with pytest.raises(IncompleteRead) as raised:
+        world.read(idle_timeout=5)
     (found,) = world.run(world.log.open_transactions("t"))
-    assert f"the open transaction of producer {found.producer_id} " in world.warnings[0]
-    assert "`raftlog transactions list --topic t" in world.warnings[0]
+    assert f"the open transaction of producer {found.producer_id} " in str(raised.value)
+    assert "`raftlog transactions list --topic t" in str(raised.value)
 
 
 @pytest.mark.parametrize("is_held_back", [False, True])
@@ -317,15 +363,18 @@ def test_a_restarted_broker_finds_out_what_lies_behind_a_transaction(world, is_h
     if is_held_back:
         world.run(world.open("behind").commit(), "app")
     world.open("also open")
-    world.wait(WAIT_AGE_S)
+    world.wait(10)
     world.cluster.stop_broker(0)
     world.cluster.start_broker(0)
     (replica,) = [each for each in world.cluster.brokers[0].replicas if each.log.spec.topic == "t"]
     assert replica.machine.open, "the broker should start from a snapshot that has the open transactions"
     world.wait(1)
     assert world.run(world.log.describe_topic("t")).partitions[0].held_back == (4 if is_held_back else 0)
-    assert world.read()[0] == [b"before"]
-    assert ["offsets 1 to 4 of" in each for each in world.warnings] == [True] * is_held_back
+    if is_held_back:
+        with pytest.raises(IncompleteRead, match="offsets 1 to 4 of"):
+            world.read(idle_timeout=1)
+    else:
+        assert world.read()[0] == [b"before"]
 
 
 # -- transactions across partitions --------------------------------------------------------------------------
@@ -356,10 +405,9 @@ def read_both(world, **settings):
 def test_a_read_that_has_waited_for_a_transaction_returns_all_of_it(world, group):
     world.later(2, open_transfer(world).commit)
     assert read_both(world, group=group)[0] == {b"before", b"debit", b"credit", b"behind"}
-    assert world.warnings == []
 
 
-def test_the_second_lookup_keeps_the_deadline_and_warns_of_what_is_held_back(world):
+def test_the_second_lookup_waits_for_what_is_held_back_by_then(world):
     async def block_the_other_topic():
         log = world.log_of("app")
         txn = await log.once("late").begin()
@@ -370,9 +418,5 @@ def test_the_second_lookup_keeps_the_deadline_and_warns_of_what_is_held_back(wor
 
     world.later(6, open_transfer(world).commit)
     world.later(5, block_the_other_topic)
-    keys, seconds = read_both(world)
-    assert keys == {b"before", b"debit", b"credit", b"behind"}
-    assert seconds < WAIT_AGE_S + AT_ONCE_S
-    (warning,) = world.warnings
-    assert "late" in warning
-    assert "of u[0]" in warning
+    assert read_both(world)[0] == {b"before", b"debit", b"credit", b"behind", b"behind late"}
+    assert "'raftlog.once/late' holds back the offsets 1 to 2 of u[0]" in world.warnings[-1]

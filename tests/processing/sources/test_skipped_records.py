@@ -1,4 +1,6 @@
-"""Records deleted before a processor reads them are reported in its statistics, in health and in a metric."""
+"""Records that are deleted before a processor reads them stop it, unless it has allowed skipping. They are
+then reported in its statistics, in health and in a metric.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +8,10 @@ import re
 
 import pytest
 
-from raftlog import State
+from raftlog import RetryLater, State
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.readiness import why_not_ready
+from raftlog.errors import OffsetOutOfRange
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.processing.workers import status_reporter
 from raftlog.queues.browsing import QueuePartition
@@ -29,6 +32,7 @@ MODES = pytest.mark.parametrize(
     ],
     ids=["exactly-once", "at-least-once", "at-most-once", "state", "none", "key"],
 )
+MAY_SKIP = {"consumer": {"auto_offset_reset": "earliest"}}
 
 
 def copy_with_state(record, state):
@@ -60,7 +64,52 @@ def function_for(settings):
 
 
 def process(world, settings):
+    return world.process_all(function_for(settings), **(MAY_SKIP | settings))
+
+
+def process_by_default(world, settings):
     return world.process_all(function_for(settings), **settings)
+
+
+@pytest.mark.quick_cases("exactly-once", "key")
+@MODES
+def test_a_processor_stops_at_deleted_records_until_it_allows_skipping(world, settings):
+    write(world, 5)
+    assert process_by_default(world, settings).records_in == 5
+    write(world, 10)
+    end = world.run(world.admin.describe_topic(TOPIC)).partitions[0].committed
+    world.run(world.admin.delete_records(TOPIC, {(TOPIC, 0): end - 3}))
+    for _ in range(2):
+        with pytest.raises(OffsetOutOfRange, match="were deleted before group") as raised:
+            process_by_default(world, settings)
+    assert "pass consumer={'auto_offset_reset': 'earliest'} to log.process" in raised.value.hint
+    assert process(world, settings).records_in == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["none", "key"])
+def test_a_running_worker_of_a_queue_stops_until_the_loss_is_acknowledged(world, order):
+    def postpone(record):
+        raise RetryLater(3600)
+
+    running = world.start(postpone, order=order)
+    write(world, 4)
+    world.loop.run_for(5)
+    world.run(world.admin.delete_records(TOPIC, "latest"))
+    with pytest.raises(OffsetOutOfRange, match="up to 4 records") as raised:
+        world.run(running.wait(), "driver")
+
+    world.run(world.admin.acknowledge(re.search(r"`raftlog acknowledge ([\d-]+)", raised.value.hint)[1]))
+    write(world, 1)
+    assert process_by_default(world, {"order": order}).records_in == 1
+
+
+@pytest.mark.slow
+@MODES
+def test_a_new_processor_begins_at_the_first_remaining_record(world, settings):
+    write(world, 10)
+    world.run(world.admin.delete_records(TOPIC, {(TOPIC, 0): 7}))
+    assert process_by_default(world, settings).records_in == 3
 
 
 @pytest.mark.slow
@@ -179,7 +228,7 @@ def test_a_deleted_transaction_marker_is_not_a_skipped_record(world, settings, i
         process(world, settings)
     world.run(world.admin.delete_records(TOPIC, "latest"))
     write(world, 1)
-    stats = process(world, settings)
+    stats = process_by_default(world, settings)
     assert (stats.records_in, stats.skipped, world.kinds()) == (1, 0, [])
 
 
@@ -190,7 +239,7 @@ def test_a_skip_is_counted_once_even_if_no_record_follows(world, settings):
     process(world, settings)
     write(world, 4)
     world.run(world.admin.delete_records(TOPIC, "latest"))
-    running = world.start(function_for(settings), **settings)
+    running = world.start(function_for(settings), **settings, **MAY_SKIP)
     world.loop.run_for(20)
     assert world.group().processor.skipped == 4
     assert world.run(running.stop(), "driver").skipped == 4
