@@ -392,8 +392,8 @@ class RequestTimeout(RaftlogError, TimeoutError):
 
 class IncompleteRead(RequestTimeout):
     """A read to the end cannot return all records that were committed when it began. Its timeout has expired
-    while it was waiting, or a transaction of the same process has held back such records for ten seconds. No
-    record was skipped.
+    while it was waiting, or such records are held back by a hanging transaction, or for ten seconds by a
+    transaction of the same process. No record was skipped.
 
     Remedy: The message says what the read was waiting for. Read again, or pass a longer timeout. If the
     transaction is your own, read before it begins or after it has ended.

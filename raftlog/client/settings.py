@@ -113,15 +113,18 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
       partitions.
     - isolation = 'read_committed': The isolation level. With "read_uncommitted", the consumer also reads the
       records of open and aborted transactions.
-    - auto_offset_reset = 'earliest': Where to start in a partition that has no committed offset, or whose
-      committed offset no longer exists (for example, after the topic was deleted and recreated). "none"
-      raises OffsetOutOfRange. A group that starts at the latest record commits that offset, and reads
-      partitions that are added later from their beginning.
+    - auto_offset_reset = ...: Where to start in a partition that has no committed offset. If you omit it, the
+      consumer starts at the first record. "none" raises OffsetOutOfRange. A group that starts at the latest
+      record commits that offset, and reads partitions that are added later from their beginning. Passing
+      "earliest" or "latest" also lets the consumer skip: if its next records were deleted, or its position is
+      beyond the end, it continues there, and it reads on if compaction has removed unread tombstones. Without
+      the setting, it raises OffsetOutOfRange or LogTruncated in those cases.
     - auto_commit = ...: Commit offsets automatically after processing, which gives at-least-once semantics.
       Records count as processed when the program polls for the next ones or closes the consumer, unless an
       exception, a signal handler or another thread or task has interrupted it. Offsets are committed every
-      few seconds, and before a partition is revoked, until the consumer is first passed to ``send_offsets``.
-      Without this setting, only ``commit()`` commits them. If nothing else determines the value, it is False.
+      few seconds, and before a partition is revoked. Without this setting, only ``commit()`` and
+      ``send_offsets`` commit them. ``send_offsets`` rejects a consumer that has this setting. If nothing else
+      determines the value, it is False.
     - session_timeout_ms = 30000: A member that sends no heartbeats for this long is removed from the group.
       Heartbeats are sent in the background. When a process exits, its connection breaks and the member is
       removed after a second, so this setting matters only if a process hangs or the network fails.
@@ -147,7 +150,8 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     - partition_fetch_bytes = 1048576: The maximum number of bytes that a fetch returns for one partition.
     - prefetch_bytes = 33554432: About how many bytes the consumer fetches ahead of ``poll``. They are divided
       among the partitions that have waiting records. Beyond this limit, the consumer can hold one batch, or
-      16 KiB, for each partition.
+      16 KiB, for each partition. The fetched batches count with their compressed size. One poll also stops
+      decompressing batches once its records have this size, so it may return fewer than ``max_poll_records``.
     - fetch_wait_ms = 500: How long a broker waits for new records before it sends an empty fetch response.
     - request_timeout_ms = 10000: How long to wait for a response, in addition to ``fetch_wait_ms``.
     """
@@ -156,7 +160,7 @@ class ConsumerSettings(TypedDict, Generic[ValueT], total=False):
     group: str | None
     assign: Iterable[tuple[str, int]] | None
     isolation: Literal["read_committed", "read_uncommitted"]
-    auto_offset_reset: Literal["earliest", "latest", "none"]
+    auto_offset_reset: Literal["earliest", "latest", "none"] | EllipsisType
     auto_commit: bool | EllipsisType
     session_timeout_ms: Span
     rebalance_timeout_ms: Span

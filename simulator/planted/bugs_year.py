@@ -69,8 +69,8 @@ YEAR: Final = (
     Mutation(
         "year: a weekly group loses its offsets",
         "raftlog.config",
-        "return self.offsets_retention_ms if is_set else NATIVE_OFFSETS_RETENTION_MS",
-        "return self.offsets_retention_ms",
+        'return "offsets_retention_ms" not in self.model_fields_set',
+        "return False",
         profile=_year("consumers"),
     ),
     Mutation(

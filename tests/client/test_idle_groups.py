@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.api.extension import cluster_of
+from raftlog.client.admin.health import check
 from raftlog.config import DAY_MS, BrokerConfig
 from raftlog.errors import UnknownGroup
 from tests.broker.coordinators.coordination_kit import ClassicWorld
@@ -20,17 +22,42 @@ def run_job(world):
 
 
 @pytest.mark.slow
-def test_monthly_job_continues_and_an_abandoned_group_expires():
+def test_a_group_keeps_its_offsets_for_as_long_as_its_topic_exists():
     with IdleWorld() as world:
         world.topics("in")
         world.send("in", b"1")
         assert run_job(world) == [b"1"]
-        world.pass_days(88, step=8 * DAY)
+        world.pass_days(400, step=100 * DAY)
         world.send("in", b"2")
         assert run_job(world) == [b"2"]
-        world.pass_days(96, step=8 * DAY)
+
+        world.run(world.log.delete_topic("in"))
+        world.pass_days(96, step=48 * DAY)
         with pytest.raises(UnknownGroup):
             world.committed("job")
+
+
+@pytest.mark.slow
+def test_health_reports_an_abandoned_group_for_a_month():
+    def kinds():
+        report = world.run(check(cluster_of(world.log), lag_max=1))
+        return sorted(problem.kind for problem in report.problems if "job" in problem.what)
+
+    with IdleWorld() as world:
+        world.topics("in")
+        world.send("in", b"1")
+        assert run_job(world) == [b"1"]
+        world.send("in", b"2", b"3")
+        world.pass_days(28, step=14 * DAY)
+        assert kinds() == ["lag", "stalled"]
+        world.pass_days(4, step=2 * DAY)
+        assert kinds() == []
+
+        world.cluster.stop_broker(0)
+        world.cluster.start_broker(0)
+        world.pass_days(2)
+        assert kinds() == []
+        assert run_job(world) == [b"2", b"3"]
 
 
 def test_offsets_that_were_committed_from_outside_the_group_are_kept():

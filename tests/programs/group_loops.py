@@ -7,7 +7,8 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from raftlog.errors import CommitInDoubt, RaftlogError, StaleMember
+from raftlog.client.consumer.core import AUTO_COMMIT_S
+from raftlog.errors import CommitInDoubt, ConfigError, IncompleteRead, RaftlogError, StaleMember
 from tests.programs.program import (
     EXPECTED_ERRORS,
     GROUP,
@@ -44,7 +45,6 @@ class GroupLoop(Program):
             on_assigned=self.stage.callback(self.on_assigned),
             **settings,
         ) as self.consumer:
-            await self.prepare()
             while not self.is_stopping:
                 await self.pause_or_resume()
                 try:
@@ -54,19 +54,12 @@ class GroupLoop(Program):
                     if getattr(error, "fatal", False):
                         raise
                     await self.recover(error)
-            await self.before_close()
-
-    async def prepare(self) -> None:
-        pass
 
     @abstractmethod
     async def one_round(self) -> None: ...
 
     async def recover(self, error: BaseException) -> None:
         await self.consumer.seek_to_committed()
-
-    async def before_close(self) -> None:
-        pass
 
     async def on_assigned(self, places: list[Any]) -> None:
         if self.shape.on_assigned == "seek":
@@ -96,7 +89,9 @@ class GroupLoop(Program):
                 until = "end" if self.shape.read == "until_end" else None
                 self.iterator = self.consumer.records(until=until, idle_timeout=WAIT_S)
             for _ in range(READ_RECORDS):
-                record = await anext(self.iterator, None)
+                record = None
+                with suppress(IncompleteRead):  # The next round continues where this read has stopped.
+                    record = await anext(self.iterator, None)
                 if record is None:
                     self.iterator = None
                     await self.stage.sleep(WAIT_S)
@@ -148,22 +143,9 @@ class TransactionLoop(GroupLoop):
         self.must_abort = False
         async with self.new_producer() as self.producer:
             await self.loop(
-                auto_commit=self.shape.auto_commit != "no",
                 on_revoked=self.stage.callback(self.on_revoked),
                 on_lost=self.stage.callback(self.on_lost),
             )
-
-    async def prepare(self) -> None:
-        if self.shape.auto_commit == "after_a_first_transaction":
-            await self.consumer.assignment()
-            async with self.producer.transaction() as txn:
-                await txn.send_offsets(self.consumer)
-
-    async def before_close(self) -> None:
-        # With auto_commit, a clean close would commit the records that were kept or dropped after an abort.
-        if self.batch or self.shape.recovery in ("only_poll", "seek_batch"):
-            self.batch = []
-            await self.consumer.seek_to_committed()
 
     # -- a round ---------------------------------------------------------------------------------------------
 
@@ -266,6 +248,9 @@ class TransactionLoop(GroupLoop):
 
         batch = self.batch
         self.batch = []
+        # A program that also commits its skipped polls would choose to skip the dropped records.
+        if self.shape.swallows_aborts and isinstance(error, OwnError) and self.shape.skips != "with_commit":
+            return
         if how == "restart":
             raise OwnError from error
         if how == "only_poll" and isinstance(error, StaleMember):
@@ -295,6 +280,23 @@ class TransactionLoop(GroupLoop):
             # The partition may have been with another member since this consumer read it.
             committed = await self.consumer.committed(place) or 0
             await self.consumer.seek(place, max(start, committed))
+
+
+async def run_with_auto_commit(log: Any, topics: list[str]) -> None:
+    """Try a transaction that spans an automatic commit, and then follow the advice of its error."""
+    try:
+        async with (
+            log.consumer(topics, group=GROUP, auto_commit=True) as consumer,
+            log.producer(transactional_id="first version") as producer,
+        ):
+            await consumer.poll(10, max_records=READ_RECORDS)
+            await consumer.pause()
+            await consumer.poll(AUTO_COMMIT_S + 0.5)
+            async with producer.transaction() as txn:
+                await txn.send_offsets(consumer)
+    except ConfigError as error:
+        for topic, partition, offset in error.offsets:
+            await log.reset_offsets(GROUP, topic, {(topic, partition): offset})
 
 
 class Processor(Program):

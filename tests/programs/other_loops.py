@@ -5,14 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
-from raftlog.errors import CommitInDoubt, InvalidTransaction
+from raftlog.errors import AlreadyCommitted, CommitInDoubt, InvalidTransaction
 from tests.programs.program import (
     EXPECTED_ERRORS,
     GROUP,
     OUTPUT,
     PRODUCER_SETTINGS,
     WAIT_S,
-    AlreadyCommitted,
     OwnError,
     Program,
 )
@@ -89,7 +88,7 @@ class Orders(Program):
             self.note(error)
             if getattr(error, "fatal", False) and self.shape.after_doubt != "once":
                 raise
-            return await self.has_committed(txn, order, error)
+            return await self.has_committed(txn)
         return True
 
     async def interruptibly(self, work: Any) -> None:
@@ -120,11 +119,9 @@ class Orders(Program):
         """Return a timeout that sometimes leaves the commit in doubt."""
         return 0.001 if self.random.random() < 0.3 else None
 
-    async def has_committed(self, txn: Any, order: bytes, error: BaseException) -> bool:
+    async def has_committed(self, txn: Any) -> bool:
         """Find out whether a failed attempt has committed, in the program's way."""
         if not self.has_begun:
-            if self.shape.after_doubt == "repeat_block" and self.stage.is_signal(error):
-                self.job.may_repeat.add(order)
             return False
 
         while True:

@@ -14,9 +14,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raftlog.errors import RaftlogError
-from tests.programs.group_loops import PlainLoop, Processor, TransactionLoop
+from tests.programs.group_loops import PlainLoop, Processor, TransactionLoop, run_with_auto_commit
 from tests.programs.other_loops import Orders, QueueLoop
-from tests.programs.program import OUTPUT, Job, OwnError, Program, is_wanted
+from tests.programs.program import GROUP, OUTPUT, Job, OwnError, Program, is_wanted
 from tests.programs.shapes import BUSY_S, ORDERLY_EVENTS, Case, Shape
 from tests.programs.stages import Simulated, Threaded
 
@@ -54,7 +54,7 @@ def play(case: Case, *, is_blocking: bool = False) -> Verdict:
 
     stage = (Threaded if is_blocking else Simulated)(case.seed, case.shape.brokers)
     run = Run(case, stage)
-    with collecting_warnings(run.warnings):
+    with hiding_warnings():
         try:
             return run.play()
         finally:
@@ -71,7 +71,6 @@ class Run:
         self.random = random.Random(f"{case.seed}/events")
         topics = 1 if self.shape.kind.startswith("queue") else self.shape.topics
         self.job = Job([f"input-{number}" for number in range(topics)])
-        self.warnings: list[str] = []
         self.is_over = False
 
         self._programs: list[Program] = []
@@ -85,6 +84,9 @@ class Run:
         if self.shape.kind != "orders":
             values = [b"%d" % number for number in range(RECORDS)]
             self.job.expected = {value for value in values if is_wanted(self.shape, value)}
+            if self.shape.kind == "transactions" and self.shape.had_auto_commit:
+                self._run_to_end("first version", partial(self._run_first_version, values[:12]))
+                values = values[12:]
             self._spawn("feeder", partial(self._feed, values))
         self._spawn("reader", self._read_results)
         self._start_program(self.shape)
@@ -97,7 +99,9 @@ class Run:
         # A successor writes again whatever was written without its offsets, and finishes what is left.
         if self.shape.kind != "orders":
             self._start_program(self.shape.successor())
-            self._wait_until_finished(STUBBORN_PATIENCE_S if has_finished else self._patience_s() + 12)
+            self._wait_until_finished(
+                STUBBORN_PATIENCE_S if self.shape.kind == "at_most_once" else PATIENCE_S
+            )
         self.stage.wait(1.5)
         return self._judge(has_finished)
 
@@ -113,17 +117,11 @@ class Run:
         faults = []
         excuses = []
 
-        doubled = {value for value, count in Counter(job.effects).items() if count > 1}
-        if doubled and not self._may_repeat():
-            is_excused = doubled <= job.may_repeat and self._was_warned("its records are written twice")
-            (excuses if is_excused else faults).append("doubled")
+        if len(set(job.effects)) < len(job.effects) and not self._may_repeat():
+            faults.append("doubled")
 
-        if job.expected - set(job.effects):
-            is_unprotected = shape.kind == "transactions" and shape.auto_commit == "from_the_start"
-            if is_unprotected and self._was_warned("first transaction was not protected"):
-                excuses.append("lost")
-            elif shape.kind != "at_most_once":
-                faults.append("lost")
+        if job.expected - set(job.effects) and shape.kind != "at_most_once":
+            faults.append("lost" if self._run_to_end("audit", self._is_any_result_lost) else "stuck")
         elif not has_finished and shape.kind != "at_most_once":
             (faults if shape.follows_hints else excuses).append("stuck")
 
@@ -133,6 +131,31 @@ class Run:
             if name not in self._killed and end.done() and end.exception() is not None:
                 faults.append(f"{name} raised {end.exception()!r}")
         return Verdict(faults, excuses, job.errors)
+
+    async def _is_any_result_lost(self, log: Any) -> bool:
+        """Return whether a missing result can no longer be written, because the group has passed its input."""
+        job = self.job
+        missing = set(job.expected)
+        if self.shape.kind != "orders":
+            # The positions come first. Every result that they cover is then readable.
+            positions = await self._find_positions(log)
+            inputs = await read_all(log, job.topics)
+            missing &= {
+                record.value
+                for record in inputs
+                if record.offset < positions.get((record.topic, record.partition), 0)
+            }
+        results = await read_all(log, [OUTPUT])
+        return bool(missing - set(job.effects) - {record.value for record in results})
+
+    async def _find_positions(self, log: Any) -> dict[tuple[str, int], int]:
+        """Return the offset in each input partition before which the group has finished every record."""
+        if self.shape.kind.startswith("queue"):
+            (topic,) = self.job.topics
+            queue = await log.describe_queue(topic, GROUP)
+            return {(topic, each.partition): each.start for each in queue.partitions}
+        group = await log.describe_group(GROUP)
+        return {(each.topic, each.partition): each.committed or 0 for each in group.offsets}
 
     def _may_repeat(self) -> bool:
         if self.shape.kind in ("auto_commit", "queue"):
@@ -145,21 +168,15 @@ class Run:
     def _is_manuals_loop(self) -> bool:
         """Return whether each transaction covers one poll, and nothing can cost a member its partitions."""
         shape = self.shape
-        rewinds = shape.recovery in ("seek", "restart")
+        rewinds = shape.recovery in ("seek", "restart") and not (shape.aborts and shape.swallows_aborts)
         return shape.has_one_poll and rewinds and self._is_orderly() and self.stage.can_stop_processes
-
-    def _was_warned(self, phrase: str) -> bool:
-        return any(phrase in warning for warning in self.warnings)
 
     # -- waiting ---------------------------------------------------------------------------------------------
 
     def _patience_s(self) -> int:
         shape = self.shape
-        may_lose = shape.kind == "transactions" and shape.auto_commit == "from_the_start"
         must_finish = shape.follows_hints and shape.kind != "at_most_once"
-        if not must_finish:
-            return STUBBORN_PATIENCE_S
-        return PATIENCE_S // 3 if may_lose else PATIENCE_S
+        return PATIENCE_S if must_finish else STUBBORN_PATIENCE_S
 
     def _wait_until_finished(self, seconds: int) -> bool:
         def has_finished() -> bool:
@@ -183,10 +200,10 @@ class Run:
     def _spawn(self, name: str, main: Any) -> None:
         self._ends[name] = self.stage.spawn(name, main)
 
-    def _run_to_end(self, name: str, main: Any) -> None:
+    def _run_to_end(self, name: str, main: Any) -> Any:
         self._spawn(name, main)
         assert self._wait_until(self._ends[name].done, PATIENCE_S), f"{name} has not ended"
-        self._ends[name].result()
+        return self._ends[name].result()
 
     def _start_program(self, shape: Shape) -> Program:
         program_class = PROGRAMS.get(shape.kind, PlainLoop)
@@ -204,6 +221,11 @@ class Run:
         with suppress(RaftlogError):  # A broker may be down, or an earlier event has added them.
             await log.add_partitions(self.job.topics[0], PARTITIONS + 2, allow_key_reorder=True)
             self._partitions = PARTITIONS + 2
+
+    async def _run_first_version(self, values: list[bytes], log: Any) -> None:
+        async with log.producer() as producer:
+            await self._send(producer, values)
+        await run_with_auto_commit(log, self.job.topics)
 
     async def _feed(self, values: list[bytes], log: Any) -> None:
         bursts = [values[start : start + 12] for start in range(0, len(values), 12)]
@@ -299,11 +321,19 @@ class Run:
         return self.random.choice([0.5, OUTAGE_S]), restart
 
 
+async def read_all(log: Any, topics: list[str]) -> list[Any]:
+    found = []
+    async with log.consumer(topics) as consumer:
+        records = consumer.records(until="end")
+        while (record := await anext(records, None)) is not None:
+            found.append(record)
+    return found
+
+
 @contextmanager
-def collecting_warnings(warnings: list[str]) -> Iterator[None]:
-    """Append raftlog's warnings to the list, instead of printing them."""
-    handler = logging.Handler(logging.WARNING)
-    handler.emit = lambda record: warnings.append(record.getMessage())
+def hiding_warnings() -> Iterator[None]:
+    """Keep raftlog's warnings from being printed. No warning excuses a wrong result."""
+    handler = logging.NullHandler()
     logger = logging.getLogger("raftlog")
     propagates = logger.propagate
     logger.addHandler(handler)

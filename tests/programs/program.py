@@ -24,9 +24,6 @@ REBALANCE_TIMEOUT_MS = 2000
 PRODUCER_SETTINGS = {"transaction_timeout_ms": 5000, "delivery_timeout_ms": 2000, "request_timeout_ms": 1000}
 """The timeouts are short, so that a cut of the network leads to CommitInDoubt and timed-out transactions."""
 
-# Releases before 1.9 lack this error, and the programs have to run on them too.
-AlreadyCommitted = getattr(errors, "AlreadyCommitted", type("AlreadyCommitted", (Exception,), {}))
-
 
 class OwnError(Exception):
     """A program's own reason to abort, or to end."""
@@ -43,8 +40,6 @@ class Job:
     expected: set[bytes] = field(default_factory=set)
     effects: list[bytes] = field(default_factory=list)
     """The committed results, or the values that a program without transactions has processed."""
-    may_repeat: set[bytes] = field(default_factory=set)
-    """Orders that a program has repeated although it could not know whether they had committed."""
     errors: Counter[str] = field(default_factory=Counter)
 
 

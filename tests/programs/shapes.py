@@ -37,7 +37,8 @@ class Shape:
     offsets: str = one_of("last", "first", "after_each_read")
     skips: str = one_of("never", "never", "never", "silently", "with_commit")
     """How the program skips a poll in which its filter finds nothing."""
-    auto_commit: str = one_of(*["no"] * 5, "after_a_first_transaction", "from_the_start")
+    had_auto_commit: bool = one_of(*[False] * 5, True, True)
+    """Whether a first version of the program has run with ``auto_commit``, until an error said what to do."""
     on_revoked: str = one_of("nothing", "nothing", "finish", "drop", "drop_and_seek")
     on_assigned: str = one_of("nothing", "nothing", "seek", "position")
     recovery: str = one_of(
@@ -56,6 +57,8 @@ class Shape:
     """Whether transactions write the input, so that it has markers and aborted records."""
     assignor: str = one_of("uniform", "range")
     brokers: int = one_of(1, 1, 1, 1, 3)
+    swallows_aborts: bool = one_of(False, False, False, True)
+    """Whether the program drops its batch after an error of its own, and polls on without a seek."""
 
     @property
     def follows_hints(self) -> bool:

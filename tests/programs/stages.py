@@ -16,7 +16,7 @@ from raftlog.config import BrokerConfig
 from raftlog.queues.task import Task
 from raftlog.testing import LocalCluster
 from simulator.environment.sim_cluster import SimCluster, broker_name
-from tests.client.interrupts import Interrupted, Steps
+from tests.client.interrupts import Steps
 
 BROKER_SETTINGS = {"internal_partitions": 1}
 
@@ -78,9 +78,6 @@ class Simulated:
         async with asyncio.timeout(fraction * within_s):
             return await work
 
-    def is_signal(self, error: BaseException) -> bool:
-        return False
-
     def callback(self, function: Any) -> Any:
         return function
 
@@ -135,9 +132,6 @@ class Threaded:
     async def interrupted(self, work: Any, fraction: float, within_s: float) -> Any:
         with Steps(1 + int(fraction * min(within_s, 0.1) * self.STEPS_PER_SECOND)):
             return await work
-
-    def is_signal(self, error: BaseException) -> bool:
-        return isinstance(error, Interrupted)
 
     def callback(self, function: Any) -> Any:
         return lambda places: run_without_loop(function(places))

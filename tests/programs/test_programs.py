@@ -9,6 +9,7 @@ import gc
 
 import pytest
 
+from raftlog.client.consumer.failed_transactions import FailedTransactions
 from raftlog.client.consumer.open_records import Departures
 from raftlog.client.consumer.rebalance import RebalanceHandler
 from raftlog.client.producer.transaction_lifecycle import TransactionLifecycle
@@ -51,12 +52,17 @@ LOOP = {"kind": "transactions", "recovery": "seek", "is_interrupted": False, "re
 PLANTED = {
     "offsets of revoked partitions are left out": (
         (Departures, "check", lambda *_: None),
-        LOOP | {"auto_commit": "no"},
+        LOOP,
         "doubled",
     ),
-    "auto_commit continues": (
-        (RebalanceHandler, "commits_while_reading", property(lambda self: self.auto_commits)),
-        LOOP | {"auto_commit": "after_a_first_transaction", "aborts": True},
+    "the error about auto_commit names no offsets": (
+        (RebalanceHandler, "_note_auto_commit", lambda *_: None),
+        LOOP | {"had_auto_commit": True, "skips": "never"},
+        "lost",
+    ),
+    "a loop may read on after an abort": (
+        (FailedTransactions, "skipped_by", lambda *_: ""),
+        LOOP | {"aborts": True, "swallows_aborts": True, "skips": "never"},
         "lost",
     ),
     "a task is done at the end of its block": (

@@ -325,12 +325,12 @@ def keep(staged: GroupsState, group_id: str, metadata_version: int) -> Decision[
     return Decision(() if is_current else (KeepOffsets(group_id, metadata_version),), EMPTY)
 
 
-def _is_kept(staged: GroupsState, group_id: str, topic_id: bytes, image: MetadataState) -> bool:
-    """Return whether the group's offsets in this topic are exempt from expiry."""
-    if group_id not in staged.kept:
-        return False
+def _may_exist(staged: GroupsState, group_id: str, topic_id: bytes, image: MetadataState) -> bool:
+    """Return False if a topic in which the group has offsets has been deleted."""
     # A broker whose metadata is behind must not mistake a topic that it has not seen yet for a deleted one.
-    is_behind = image.applied_index < max(staged.kept[group_id], staged.groups[group_id].topics_version)
+    is_behind = image.applied_index < max(
+        staged.kept.get(group_id, 0), staged.groups[group_id].topics_version
+    )
     return is_behind or image.topic_by_id(topic_id) is not None
 
 
@@ -349,6 +349,7 @@ def expire(
     image: MetadataState,
     native_before_ms: int | None = None,
     *,
+    keeps_native: bool = False,
     group_ids: Iterable[str] | None = None,
 ) -> tuple[Command, ...]:
     """Return the commands that delete expired offsets, groups and transactions. Call this periodically.
@@ -371,6 +372,7 @@ def expire(
         image: The broker's metadata, which says which topics exist.
         native_before_ms: If given, replaces ``before_ms`` for the groups of raftlog's own consumers. It must
             not be later than ``before_ms``.
+        keeps_native: Whether those groups are treated like the ones in ``staged.kept``.
         group_ids: The groups to check. The default is all.
     """
     commands: list[Command] = []
@@ -382,7 +384,8 @@ def expire(
         if limit_ms is None:
             continue
 
-        expired = _expired_offsets(staged, name, limit_ms, pending_offsets, image)
+        is_kept = name in staged.kept or (keeps_native and has_native_client_offsets(staged, name))
+        expired = _expired_offsets(staged, name, limit_ms, pending_offsets, image, is_kept=is_kept)
         have_all_expired = len(expired) == len(staged.offsets.get(name, {}))
         if not group.members and have_all_expired and name not in groups_with_pending:
             commands.append(DeleteGroup(name))
@@ -421,6 +424,8 @@ def _expired_offsets(
     limit_ms: int,
     pending: Container[tuple[str, bytes, int]],
     image: MetadataState,
+    *,
+    is_kept: bool,
 ) -> tuple[Key, ...]:
     """Return the partitions whose offsets were committed by ``limit_ms``, and that nothing protects.
 
@@ -434,7 +439,7 @@ def _expired_offsets(
         if offset.time_ms <= limit_ms
         and topic_id not in subscribed
         and (group_id, topic_id, partition) not in pending
-        and not _is_kept(staged, group_id, topic_id, image)
+        and not (is_kept and _may_exist(staged, group_id, topic_id, image))
     )
 
 

@@ -101,6 +101,8 @@ class Assignment:
         """The partitions that were added after the current stop offsets were looked up."""
         self.idle_timeout: float | None = None
         """The ``idle_timeout`` of the latest iterator, which also limits its wait for open transactions."""
+        self.on_read: Callable[[], None] | None = None
+        """Called whenever the user requests more records."""
         self.on_waiting: Callable[[], None] = lambda: None
         """Called repeatedly while a lookup of the ends waits for an open transaction."""
         self.end_lookup_count = 0
@@ -364,6 +366,8 @@ class Assignment:
             reader: A weak reference to an iterator, or None for a poll.
             stop_offsets: The offsets at which the reader stops, or None if it never stops.
         """
+        if self.on_read is not None:
+            self.on_read()
         if stop_offsets is not self.stop_offsets:
             self.stop_offsets = {}  # placeholder, so that an interrupted update is redone
             self.without_stop_offset = {}

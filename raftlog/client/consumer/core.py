@@ -567,14 +567,14 @@ class ConsumerCore:
         if self.rebalance is None or not self.rebalance.auto_commits:
             return
         self.assignment.mark_finished()
-        if self._clock() >= self._next_auto_commit_at and self.rebalance.commits_while_reading:
+        if self._clock() >= self._next_auto_commit_at:
             self._next_auto_commit_at = self._clock() + AUTO_COMMIT_S
             yield from self.rebalance.commit_processed()
 
     def wait_s(self, deadline: Deadline) -> float | None:
         """Return how long to wait for records: until the deadline, or until the next automatic commit."""
         left_s = deadline.left()
-        if self.rebalance is None or not self.rebalance.commits_while_reading:
+        if self.rebalance is None or not self.rebalance.auto_commits:
             return left_s
         commit_in_s = max(self._next_auto_commit_at - self._clock(), _COMMIT_WAIT_S_MIN)
         return commit_in_s if left_s is None else min(left_s, commit_in_s)
@@ -755,35 +755,39 @@ class ConsumerCore:
         """Continue reading at an offset. A nonexistent offset is detected only by the next fetch."""
         if not is_offset(offset):
             raise ConfigError(f"an offset to seek to must be an integer from 0 to 2^63 - 1, got {offset!r}")
-        self.assignment.jump(self.assignment.find(place), offset)
-        self._note_seek()
+        partition = self.assignment.find(place)
+        self.assignment.jump(partition, offset)
+        self._note_seek([partition])
 
     def begin_at(self, place: PartitionName, first_offset: int) -> None:
         """Begin a new read at a partition's first offset, or later if retention deletes that record first."""
         self.assignment.jump(self.assignment.find(place), first_offset, OFFSET_EARLIEST)
 
-    def _note_seek(self) -> None:
+    def _note_seek(self, partitions: Sequence[AssignedPartition]) -> None:
         if self.rebalance is not None:
-            self.rebalance.note_seek()
+            self.rebalance.note_seek(partitions)
 
     def seek_to_beginning(self, places: Sequence[PartitionNames]) -> None:
         """Continue reading at the first record, whose offset is looked up lazily."""
-        for partition in self.assignment.select(places):
+        selected = self.assignment.select(places)
+        for partition in selected:
             self.assignment.jump(partition, offset=None, reset=OFFSET_EARLIEST)
             partition.open_records.note_rewound(0)
-        self._note_seek()
+        self._note_seek(selected)
 
     def seek_to_end(self, places: Sequence[PartitionNames]) -> None:
         """Continue reading after the last record, whose offset is looked up lazily."""
-        for partition in self.assignment.select(places):
+        selected = self.assignment.select(places)
+        for partition in selected:
             self.assignment.jump(partition, offset=None, reset=OFFSET_LATEST)
+        self._note_seek(selected)
 
     def seek_to_time(self, when: int | datetime, places: Sequence[PartitionNames]) -> Actions[None]:
         """Continue reading at the first record at or after a time."""
         offsets = yield self.find_time(when, places)
         for partition, offset in offsets:
             self.assignment.jump(partition, offset, is_new_read=True)
-        self._note_seek()
+        self._note_seek([partition for partition, _ in offsets])
 
     def pause(self, places: Sequence[PartitionNames]) -> None:
         """Stop returning records from these partitions until they are resumed."""

@@ -37,6 +37,8 @@ class Transaction(Protocol):
 
     @property
     def has_committed(self) -> bool: ...
+    @property
+    def transactional_id(self) -> str | None: ...
 
 
 class SentRecords(NamedTuple):
@@ -70,6 +72,13 @@ class OpenRecords:
         if self.start is not None:
             found.add(None)
         return found
+
+    def has_any_before(self, offset: int) -> bool:
+        """Return whether a record before this offset is open."""
+        sent = self.sent
+        if sent is not None and not sent.transaction.has_committed and sent.start < offset:
+            return True
+        return self.start is not None and self.start < offset
 
     def note_sent(self, position: int, transaction: Transaction) -> None:
         """Record that a transaction has got this position."""

@@ -39,6 +39,10 @@ OWN_WAIT_S: Final = 10.0
 """A read waits only this long for a transaction of its own process, because that transaction may be waiting
 for the read.
 """
+HANGING_AGE_S: Final = 16 * 60.0
+"""A read does not wait for a transaction of this age that no coordinator reports. The age exceeds the longest
+timeout that brokers allow by default, so the transaction is hanging, and will not end by itself.
+"""
 QUIET_WAIT_S: Final = 2.0
 """A read logs which transaction it waits for only after this time, because most transactions end sooner."""
 _POLL_STEP_S: Final = 0.01
@@ -54,11 +58,16 @@ class _Blocker:
     identity: Identity
     seen_at: float
     """The time at which the read began to wait for this transaction."""
+    age_s: float = 0.0
     held_back: dict[PartitionView, range] = field(default_factory=dict)
     transactional_id: str | None = None
     is_looked_up: bool = False
     """True once the coordinators were asked for ``transactional_id``, which they may not report."""
     is_logged: bool = False
+
+    @property
+    def is_hanging(self) -> bool:
+        return self.is_looked_up and self.transactional_id is None and self.age_s >= HANGING_AGE_S
 
     def __str__(self) -> str:
         views = sorted(self.held_back, key=lambda view: (view.topic, view.index))
@@ -121,8 +130,8 @@ class ReadEnds:
             The end offsets, which replace those of :meth:`find_stable`.
 
         Raises:
-            IncompleteRead: The timeout has expired, or a transaction of this process has held back the
-                records for OWN_WAIT_S.
+            IncompleteRead: The timeout has expired, the transaction is hanging, or it belongs to this process
+                and has held back the records for OWN_WAIT_S.
         """
         if self._isolation != READ_COMMITTED:
             return {}
@@ -183,6 +192,7 @@ class ReadEnds:
         )
 
         held_back: dict[Identity, dict[PartitionView, range]] = {}
+        ages_s: dict[Identity, float] = {}
         for view, (state, _) in zip(views, responses, strict=True):
             ends[view] = state.last_stable
             # The log may have become shorter since the lookup, if the topic allows unclean elections.
@@ -191,12 +201,14 @@ class ReadEnds:
                 oldest = state.open[0]  # The oldest open transaction holds back the last stable offset.
                 identity = Identity(oldest.producer_id, oldest.epoch)
                 held_back.setdefault(identity, {})[view] = range(state.last_stable, committed_end)
+                ages_s[identity] = (state.now_ms - oldest.start_ms) / 1000
 
         known = {blocker.identity: blocker for blocker in earlier}
         now = asyncio.get_running_loop().time()
         blockers = [known.get(identity) or _Blocker(identity, now) for identity in held_back]
         for blocker in blockers:
             blocker.held_back = held_back[blocker.identity]
+            blocker.age_s = ages_s[blocker.identity]
         return blockers
 
     async def _report(self, blockers: Sequence[_Blocker], deadline: float) -> None:
@@ -210,7 +222,7 @@ class ReadEnds:
                 await self._look_up_ids(blockers, min(max(left_s, _POLL_S_MAX), _NAMING_TIMEOUT_S))
 
             is_own = self._cluster.identities.is_own_transaction(blocker.identity)
-            if left_s <= 0 or (is_own and waited_s >= OWN_WAIT_S):
+            if left_s <= 0 or blocker.is_hanging or (is_own and waited_s >= OWN_WAIT_S):
                 raise IncompleteRead(
                     f"this read cannot return all committed records, because {blocker}",
                     hint=self._remedy_for(blocker, is_own=is_own),
@@ -242,6 +254,8 @@ class ReadEnds:
     def _remedy_for(self, blocker: _Blocker, *, is_own: bool) -> str:
         if is_own:
             return "this process has opened the transaction, so read before it begins or after it has ended"
+        if blocker.is_hanging:
+            return f"it has outlasted its timeout, so find it with {self._list_command(blocker)} and abort it"
         return f"read again, or with a longer timeout; {self._how_to_abort(blocker)}"
 
     def _how_to_abort(self, blocker: _Blocker) -> str:
@@ -250,10 +264,11 @@ class ReadEnds:
         if blocker.transactional_id is not None:
             abort = shell_command("raftlog transactions abort", blocker.transactional_id, cluster=cluster)
             return f"{prefix} with {abort}"
+        return f"{prefix} you can find it with {self._list_command(blocker)} and abort it"
 
+    def _list_command(self, blocker: _Blocker) -> str:
         topic = min(view.topic for view in blocker.held_back)
-        find = shell_command("raftlog transactions list", topic=topic, cluster=cluster)
-        return f"{prefix} you can find it with {find} and abort it"
+        return shell_command("raftlog transactions list", topic=topic, cluster=self._cluster.name)
 
 
 def _timeout_at(deadline: float) -> asyncio.Timeout:

@@ -1,13 +1,16 @@
-"""A consumer's side of ``send_offsets``, which applies the rules that ``open_records`` describes."""
+"""A consumer's side of ``send_offsets``, which applies the rules of ``open_records`` and
+``failed_transactions``.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from raftlog.client.consumer.assigned_partition import AssignedPartition
 from raftlog.client.consumer.assignment import Assignment
+from raftlog.client.consumer.failed_transactions import FailedTransactions
 from raftlog.client.consumer.group_membership import Membership, OwnedPositions, positions_of
 from raftlog.client.consumer.open_records import Departures, Transaction
 from raftlog.errors import StaleMember, TransactionAborted
@@ -23,10 +26,15 @@ class SentOffsets:
         self._member = member
         self._assignment = assignment
         self._departures = Departures()
+        self.failed: Final = FailedTransactions(assignment)
+        assignment.on_read = self.failed.note_read
+        self._rejected_id: str | None = None
+        """The transactional id whose ``send_offsets`` has raised because the program read on after an abort."""
 
-    def note_leaving(self, partitions: Iterable[AssignedPartition]) -> None:
+    def note_leaving(self, partitions: Collection[AssignedPartition]) -> None:
         """Remember the open records of partitions that the consumer is giving up."""
         self._departures.drop_closed()  # A consumer without transactions would never forget deleted topics.
+        self.failed.forget(partitions)
         for partition in partitions:
             self._departures.add(partition.view, partition.open_records.transactions())
 
@@ -34,9 +42,21 @@ class SentOffsets:
         """Record that a transaction gets these positions.
 
         Raises:
-            StaleMember: A partition has left with open records whose position this transaction lacks.
+            StaleMember: A partition has left with open records whose position this transaction lacks, or
+                the program has read on after a failed transaction.
         """
         self._departures.check(transaction, self._member.group, self._member.epoch)
+        if skipped := self.failed.skipped_by(transaction.transactional_id):
+            self._rejected_id = transaction.transactional_id
+            raise StaleMember(
+                f"this consumer of group {self._member.group!r} has read on after a transaction failed, so its "
+                f"offsets would skip that transaction's records in {skipped}",
+                member_epoch=self._member.epoch,
+                hint="abort the transaction, discard all uncommitted work, and call "
+                "consumer.seek_to_committed(); do that after every abort, or call consumer.commit() directly "
+                "after the abort to skip its records",
+            )
+
         for name, (position, _) in positions.items():
             partition = self._assignment.partitions.get(name)
             if partition is not None:
@@ -44,10 +64,12 @@ class SentOffsets:
 
     def check_plain_commit(self) -> None:
         """Raise StaleMember if a commit of the positions would skip the records of a rejected transaction."""
-        if not self._departures.has_raised:
-            return
-        self._departures.drop_closed()
-        if self._departures and self._has_open_records():
+        if self._departures.has_raised:
+            self._departures.drop_closed()
+        self._forget_settled_rejection()
+
+        is_after_departure = self._departures.has_raised and self._departures and self._has_open_records()
+        if is_after_departure or self._rejected_id is not None:
             raise StaleMember(
                 f"cannot commit the positions in group {self._member.group!r}: send_offsets has failed, and "
                 "the commit would skip the records of that transaction",
@@ -69,13 +91,25 @@ class SentOffsets:
         elif self._has_open_records():
             self._departures.add_lost(views & lost)
 
-    def note_seek(self, *, is_discarding_all: bool) -> None:
+    def note_seek(
+        self, partitions: Collection[AssignedPartition], *, is_discarding_all: bool, is_in_callback: bool
+    ) -> None:
         """Forget the partitions that have left, if the program's seek shows that it has discarded its work.
 
         Before the error, a seek in some partitions may only be a retry of those, and so proves nothing.
         """
+        self.failed.forget(partitions)
+        self._forget_settled_rejection()
+        if (
+            is_in_callback
+        ):  # A callback's seek says nothing about the work that the loop around the poll holds.
+            return
         if is_discarding_all or (self._departures.has_raised and not self._has_open_records()):
             self._departures.clear()
+
+    def _forget_settled_rejection(self) -> None:
+        if self._rejected_id is not None and not self.failed.skipped_by(self._rejected_id):
+            self._rejected_id = None
 
     def _has_open_records(self) -> bool:
         # Seeks usually go through the partitions in order, so the last ones are still open the longest.
@@ -88,7 +122,7 @@ def sending_offsets(consumer: Any, transaction: Transaction) -> Iterator[OwnedPo
     """Yield the consumer's group identity and positions, which the block adds to this transaction.
 
     Raises:
-        ConfigError: The argument is not a consumer, or the consumer has no group.
+        ConfigError: The argument is not a consumer, or the consumer has no group, or has ``auto_commit``.
         StaleMember: The transaction must not commit with these positions.
     """
     if not hasattr(consumer, "_send_positions"):
@@ -98,7 +132,7 @@ def sending_offsets(consumer: Any, transaction: Transaction) -> Iterator[OwnedPo
         return
 
     rebalance = consumer._core.in_group
-    rebalance.note_sending_offsets()
+    rebalance.check_may_send_offsets()
     try:
         owned = positions_of(consumer)
     except StaleMember:

@@ -10,7 +10,7 @@ does not know whether its transaction has committed, and these rules apply:
   background work therefore never overlaps a later transaction.
 - If the transaction has committed, ``commit`` returns normally, and ``abort`` raises AlreadyCommitted.
 - If neither of them has told the program, ``begin`` raises AlreadyCommitted once, because the new transaction
-  may be a repetition. After a signal it only logs a warning, so that the program can continue.
+  may be a repetition.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.consumer.failed_transactions import announce_failure
 from raftlog.client.producer.gate import NOT_BEGUN, Gate
 from raftlog.client.producer.transaction_manager import ABORT_TIMEOUT_S, TransactionManager
 from raftlog.client.producer.transaction_states import State
@@ -35,6 +36,7 @@ from raftlog.errors import (
     TransactionAborted,
     UseAfterFork,
 )
+from raftlog.util.names import ONCE_PREFIX
 
 log = logging.getLogger("raftlog.client")
 
@@ -47,24 +49,29 @@ class TransactionStatus:
 
     Args:
         handle: The program's Transaction object.
+        transactional_id: The producer's id, or None for ``log.once``, which takes no consumer's offsets.
     """
 
     __slots__ = (
         "_abort_callbacks",
         "_handle",
+        "_is_failure_announced",
         "gate",
         "has_committed",
         "has_ended",
         "is_aborted",
         "is_commit_reported",
+        "transactional_id",
         "unknown_outcome",
         "was_cancelled",
         "was_in_doubt",
         "was_signalled",
     )
 
-    def __init__(self, handle: object) -> None:
+    def __init__(self, handle: object, transactional_id: str | None) -> None:
         self._handle = weakref.ref(handle)
+        self.transactional_id = transactional_id
+        self._is_failure_announced = False
         self._abort_callbacks: deque[Callable[[], None]] = deque()
         self.gate: Gate = NOT_BEGUN
         self.has_committed = False
@@ -99,9 +106,22 @@ class TransactionStatus:
         if self.is_aborted:
             self.note_aborted()
 
+    def note_failed(self) -> None:
+        """Record that the program has seen the transaction fail, or has not seen it commit. Thread-safe."""
+        # Only the first notice counts. A later one may come after the program has rewound its consumer.
+        if not self._is_failure_announced and self.transactional_id is not None:
+            announce_failure(self.transactional_id)
+            self._is_failure_announced = True
+
+    def note_signalled(self) -> None:
+        """Record that Ctrl-C or a signal handler's exception has interrupted a call."""
+        self.was_signalled = True
+        self.note_failed()
+
     def note_aborted(self) -> None:
         """Record that the transaction will never commit."""
         self.is_aborted = True
+        self.note_failed()
         with suppress(IndexError):  # Another thread may take the last callback.
             while self._abort_callbacks:
                 self._abort_callbacks.popleft()()
@@ -116,8 +136,8 @@ class TransactionStatus:
 class TransactionLifecycle:
     """Runs the ``begin``, ``commit`` and ``abort`` of one producer's transactions.
 
-    Any thread may call :meth:`is_current`, :meth:`check_usable` and :meth:`note_reported`. The other methods
-    run on the event loop.
+    Any thread may call :meth:`new_status`, :meth:`is_current`, :meth:`check_usable` and
+    :meth:`note_reported`. The other methods run on the event loop.
 
     Args:
         cluster: The client that runs the background work.
@@ -132,6 +152,11 @@ class TransactionLifecycle:
         self._latest: TransactionStatus | None = None
         self._background: asyncio.Task[None] | None = None
         """The task that ends a cancelled transaction."""
+
+    def new_status(self, handle: object) -> TransactionStatus:
+        """Return the status for a new transaction of the program's Transaction object."""
+        name = self._manager.transactional_id
+        return TransactionStatus(handle, None if name.startswith(ONCE_PREFIX) else name)
 
     def is_current(self, status: TransactionStatus) -> bool:
         """Return whether the transaction has begun, and the program has yet to end it."""
@@ -164,12 +189,16 @@ class TransactionLifecycle:
         """
         manager = self._manager
         previous = self._latest
-        if previous is not None and (previous.was_interrupted or previous.is_abandoned):
-            await self._end_previous(previous)
-            self._report_commit(previous)
+        try:
+            if previous is not None and (previous.was_interrupted or previous.is_abandoned):
+                await self._end_previous(previous)
+                self._report_commit(previous)
 
-        while not manager.begin():
-            await manager.recover(self._max_block_s)
+            while not manager.begin():
+                await manager.recover(self._max_block_s)
+        except BaseException:  # The block does not run, so the records that were read for it have no results.
+            status.note_failed()
+            raise
 
         if self._latest is not None and not self._latest.has_committed:  # ``recover`` may have aborted it.
             self._latest.note_aborted()
@@ -201,22 +230,11 @@ class TransactionLifecycle:
         if not (previous.has_committed and previous.was_interrupted) or previous.is_commit_reported:
             return
 
-        message = (
+        raise AlreadyCommitted(
             f"the previous transaction of {self._manager.transactional_id!r} has committed, although its "
-            "commit was interrupted or got no response"
-        )
-        if not previous.was_signalled:
-            raise AlreadyCommitted(
-                message,
-                hint="the new block has not run: skip it if it repeats that transaction, and otherwise run "
-                "it again; a loop that reads with a consumer must first call consumer.seek_to_committed()",
-            )
-
-        previous.is_commit_reported = True
-        log.warning(
-            "%s. If the new transaction repeats it, its records are written twice. Use log.once for blocks "
-            "that you repeat.",
-            message,
+            "commit was interrupted or got no response",
+            hint="the new block has not run: skip it if it repeats that transaction, and otherwise run it "
+            "again; a loop that reads with a consumer must first call consumer.seek_to_committed()",
         )
 
     # -- ending ----------------------------------------------------------------------------------------------
@@ -231,7 +249,11 @@ class TransactionLifecycle:
                 return
 
         self.check_usable(status)
-        await self._commit(status, timeout, thread)
+        try:
+            await self._commit(status, timeout, thread)
+        except RaftlogError:
+            status.note_failed()
+            raise
 
     async def abort(self, status: TransactionStatus, timeout: float | None) -> None:
         """Abort a transaction. See :meth:`TransactionManager.abort`.
@@ -280,6 +302,7 @@ class TransactionLifecycle:
         if not self.is_current(status):
             return
         status.was_cancelled = True
+        status.note_failed()
 
         manager = self._manager
         if manager.state is State.OPEN:  # Other tasks must not add to the transaction from now on.

@@ -10,6 +10,7 @@ from raftlog.client.admin.health import judge
 from raftlog.client.admin.health.topics import HELD_BACK_MAX_S
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.config import ProducerConfig
+from raftlog.errors import IncompleteRead
 from tests.client.idle_world import HOUR, IdleWorld
 
 
@@ -48,8 +49,9 @@ def test_a_hanging_transaction_is_reported_until_it_is_aborted(world):
     world.send("out", b"plain")
     world.cluster.stop_broker(0)
     world.cluster.start_broker(0)
-    assert world.values("out") == [b"first"]
     world.loop.leap(HOUR)
+    with pytest.raises(IncompleteRead, match=r"outlasted its timeout.*raftlog transactions list --topic out"):
+        world.values("out")
 
     (problem,) = problems(world)
     assert problem.kind == "transaction"

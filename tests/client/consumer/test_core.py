@@ -242,7 +242,7 @@ def test_out_of_range_offset_follows_auto_offset_reset(
         await consumer.seek((TOPIC, 0), away)
         assert (await consumer.poll(timeout=10))[0].offset == 20
 
-    consume(world, work)
+    consume(world, work, auto_offset_reset="earliest")
     assert "continuing at the earliest record" in caplog.text
 
 
@@ -277,7 +277,7 @@ def test_fetched_records_are_returned_before_a_reset_caused_by_retention(world: 
         assert got[:6] == numbered(4, 10)
         assert got[-10:] == numbered(40, 50)
 
-    consume(world, work)
+    consume(world, work, auto_offset_reset="earliest")
 
 
 # -- pause, assign, until ------------------------------------------------------------------------------------

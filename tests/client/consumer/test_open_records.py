@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress
 
 import pytest
 
-from raftlog.errors import StaleMember, TransactionAborted
+from raftlog.errors import ConfigError, StaleMember, TransactionAborted
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC, TransactionWorld
 
 GROUP = "copiers"
@@ -265,34 +264,126 @@ def test_a_member_that_has_lost_everything_needs_no_seek(world, wait_s):
 # -- automatic commits ---------------------------------------------------------------------------------------
 
 
-def test_auto_commit_ends_with_the_first_send_offsets(world, caplog):
-    async def program(copier):
-        await copier.consumer.assignment()
-        await copier.write([])
-        await copier.write(await copier.read_all(), aborts=True)
-        await copier.consumer.poll(20)
-        await copier.lose_a_partition()
-        await copier.consumer.seek_to_committed()
+@pytest.mark.parametrize("has_committed", [False, True])
+def test_auto_commit_is_an_error_that_says_where_to_go_back_to(world, has_committed):
+    hints = []
 
-    with caplog.at_level(logging.WARNING):
-        assert run(world, program, auto_commit=True) == ALL
-    assert caplog.text.count("first transaction was not protected") == 1
+    async def copy(**settings):
+        async with (
+            world.log() as log,
+            log.consumer(TOPIC, group=GROUP, **settings) as consumer,
+            log.producer(transactional_id="copier") as producer,
+        ):
+            copier = Copier(log, consumer, producer)
+            records = await copier.read_all()
+            if has_committed:
+                await consumer.poll(6)
+            try:
+                await copier.write(records)
+            except ConfigError as error:  # The consumer is then closed without an exception.
+                hints.append(error.hint)
+
+    async def follow(call):
+        async with world.log() as log:
+            await eval(call, {"log": log})
+
+    world.run(copy(auto_commit=True))
+    (hint,) = hints
+    assert hint.startswith("remove auto_commit=True")
+    assert ("reset_offsets" in hint) == has_committed
+    if has_committed:
+        world.run(follow(hint.partition("and call ")[2]))
+    world.run(copy())
+    assert sorted(world.read(OTHER)) == ALL
 
 
-def test_a_clean_close_still_commits_with_auto_commit(world):
-    async def program(copier):
-        await copier.consumer.assignment()
-        await copier.write([])
-        await copier.read_all()
-
-    assert run(world, program, auto_commit=True) == []
-
-
-def test_at_most_once_gets_neither_the_error_nor_the_warning(world, caplog):
+def test_at_most_once_gets_no_error(world):
     async def program(copier):
         records = await copier.read_all()
         await copier.lose_a_partition()
         await copier.write(records)
 
     assert run(world, program, semantics="at-most-once") == ALL
-    assert "not protected" not in caplog.text
+
+
+# -- reading on after an abort -------------------------------------------------------------------------------
+
+
+async def abort(copier, *, how):
+    with suppress(Aborted, TimeoutError):
+        async with asyncio.timeout(1), copier.producer.transaction() as txn:
+            await txn.send(OTHER, b"aborted")
+            if how == "after send_offsets":
+                await txn.send_offsets(copier.consumer)
+            if how == "cancelled":
+                await asyncio.sleep(2)
+            raise Aborted
+
+
+@pytest.mark.parametrize("how", ["before send_offsets", "after send_offsets", "cancelled"])
+@pytest.mark.parametrize("is_anything_left", [False, True])
+def test_a_loop_cannot_commit_past_an_aborted_transaction(world, how, is_anything_left):
+    async def program(copier):
+        assert await (copier.consumer.poll(5, max_records=1) if is_anything_left else copier.read_all())
+        await abort(copier, how=how)
+        later = await copier.read_all()
+        for _ in range(2):
+            await copier.expect_error(later)
+        with pytest.raises(StaleMember):
+            await copier.consumer.commit()
+
+        await copier.consumer.seek_to_committed()
+        await copier.write(await copier.read_all())
+
+    assert run(world, program) == ALL
+
+
+def test_an_iterator_cannot_read_past_an_aborted_transaction(world):
+    async def program(copier):
+        async with copier.log.producer() as producer:
+            await producer.send_batch(TOPIC, [b"a", b"b"], partition=0)
+        records = copier.consumer.records()
+        while (await anext(records)).value != b"a":
+            pass
+        await abort(copier, how="before send_offsets")
+        await copier.expect_error([await anext(records)])
+
+    assert run(world, program) == sorted([*ALL, b"a", b"b"])
+
+
+@pytest.mark.parametrize("recovery", ["retry", "seek_to_committed", "seek back", "commit", "seek forward"])
+def test_a_loop_that_handles_an_abort_continues(world, recovery):
+    skipped = []
+
+    async def program(copier):
+        (record,) = await copier.consumer.poll(5, max_records=1)
+        place = record.topic, record.partition
+        for _ in range(2):
+            await abort(copier, how="after send_offsets")
+
+        if recovery == "retry":
+            await copier.write([record])
+        elif recovery == "seek_to_committed":
+            await copier.consumer.seek_to_committed()
+        elif recovery == "seek back":
+            await copier.consumer.seek(place, record.offset)
+        else:
+            skipped.append(record.value)
+            await (
+                copier.consumer.commit()
+                if recovery == "commit"
+                else copier.consumer.seek(place, record.offset + 1)
+            )
+        await copier.write(await copier.read_all())
+
+    assert run(world, program) == [value for value in ALL if value not in skipped]
+
+
+def test_the_abort_of_another_producer_does_not_concern_a_loop(world):
+    async def program(copier):
+        records = await copier.consumer.poll(5, max_records=1)
+        async with copier.log.producer(transactional_id="unrelated") as producer:
+            await abort(Copier(copier.log, None, producer), how="before send_offsets")
+        await copier.write(records + await copier.read_all())
+
+    assert run(world, program) == ALL

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from raftlog import aio
+from raftlog.errors import IncompleteRead
 from raftlog.record.types import Record
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld
 
@@ -80,7 +81,8 @@ def test_open_transaction_holds_back_later_records() -> None:
                 await write(quick, range(3), commit=True)
                 assert await consumer.poll(timeout=1.0) == []
                 assert await consumer.lag() == {PLACE: 0}
-                assert await read(log) == []
+                with pytest.raises(IncompleteRead):
+                    await read(log)
                 assert await read(log, isolation="read_uncommitted") == [100, 0, 1, 2]
                 asyncio.get_running_loop().call_later(0.5, asyncio.ensure_future, txn.abort())
                 assert values(await consumer.poll(timeout=5.0)) == [0, 1, 2]
