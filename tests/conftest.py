@@ -79,6 +79,14 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_unconfigure() -> None:
+    """Keep the producers that tests have abandoned on purpose from delaying or failing pytest's exit."""
+    ending = sys.modules.get("raftlog.client.cluster.ending")
+    if ending is not None:
+        ending.has_stopped = lambda _cluster_id: True
+        ending.set_exit_code = lambda: None
+
+
 @pytest.hookimpl(tryfirst=True)  # Run before the test's fixtures.
 def pytest_runtest_setup() -> None:
     """Keep this process from starting a Ray cluster by accident, as ``raftlog.start()`` does if none runs.

@@ -194,11 +194,10 @@ groups:
             for you.
       - alert: RaftlogGroupStalled
         # The limit for a stopped group leaves room for a daily job. A processor that has finished has no limit.
-        # After 30 days, a stopped group counts as abandoned.
         expr: >-
           max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="lost"}) > 240
           or max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="running"}) > 600
-          or max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="stopped"}) > 25 * 3600 < 30 * 86400
+          or max by (cluster, group) (ray_raftlog_group_stalled_seconds{presence="stopped"}) > 25 * 3600
         for: 1m
         labels: {severity: warning}
         annotations:

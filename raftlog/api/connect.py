@@ -20,11 +20,13 @@ from weakref import WeakSet
 import msgspec
 
 from raftlog.api.log import Log
+from raftlog.client.cluster import ending
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.connections import Connections
 from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.options_file import with_options_file
+from raftlog.client.cluster.process_client import is_attached
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_count, check_timeout
@@ -404,6 +406,9 @@ def shutdown(name: str = "default", force: bool = False) -> None:
         logs = [log for log in _returned_logs if log.name == name]
         logs += filter(None, (_logs.pop(key, None), _keepers.pop(key, None)))
 
+    for log in logs:
+        ending.note_stopped(log.bootstrap.cluster_id)
+
     # Close every Log even if one of them raises, and then raise the first error.
     first_error = FirstError()
     for log in logs:
@@ -418,6 +423,9 @@ def _cache_and_open(bootstrap: Bootstrap) -> Log:
 
     key = (os.getpid(), bootstrap.name)
     address = ray_connection.ray_address()
+    # If this process has started Ray, ``ray.shutdown()`` stops the cluster too.
+    owns_ray = ray_connection.started_own_ray()
+    ending.note_running(bootstrap.cluster_id, is_stopped=lambda: owns_ray and not is_attached())
     with _lock:
         keeper = _keepers.get(key)
         if keeper is None or keeper.closed or keeper.bootstrap != bootstrap:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import msgspec
-
-from raftlog.net.rpc import Empty, Request
+from raftlog.net.rpc import Empty, Request, Struct
 from raftlog.record.consents import KnownLoss
 from raftlog.record.losses import Loss
 
@@ -45,7 +43,7 @@ class AcceptLossesRequest(Request[Empty], frozen=True):
     response = Empty
 
 
-class FindSkippedResponse(msgspec.Struct, frozen=True, array_like=True):
+class FindSkippedResponse(Struct, frozen=True):
     """The report of a group's skipped records, or None if there is none, or it has been acknowledged."""
 
     loss: Loss | None

@@ -57,7 +57,7 @@ class UnreadRow(Struct, frozen=True):
 class GroupStatusRow(Struct, frozen=True):
     group_id: str
     presence: str
-    """Whether anything reads for the group: "running", "lost", "stopped" or "finished"."""
+    """Whether anything reads for the group: "running", "lost", "stopped", "finished" or "abandoned"."""
     processor: ProcessorRow | None
     unread: list[UnreadRow]
     """The partitions that are known to have unread records."""

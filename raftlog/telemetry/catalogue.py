@@ -225,7 +225,7 @@ GROUP_STALLED = Metric(
     "raftlog_group_stalled_seconds",
     Kind.GAUGE,
     "How long unread records have waited in a partition without the group making progress there, by the "
-    "presence of its readers: running, lost, stopped or finished.",
+    "presence of its readers: running, lost, stopped, finished or abandoned.",
     ("presence", "group"),
     is_additive=False,
 )

@@ -33,6 +33,7 @@ from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.broker.tuning import open_files
+from raftlog.client.cluster import ending
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, ObservedProcesses
@@ -135,6 +136,7 @@ class LocalCluster:
         started.wait()
         try:
             self._await(self._start_all())
+            ending.note_running(self.bootstrap.cluster_id)
         except BaseException:  # including interrupts, so that no thread is left running
             self.stop()
             raise
@@ -297,6 +299,8 @@ class LocalCluster:
             if self._loop is not None and self._thread is not None:
                 try:
                     self._await(self._stop_all())
+                    if self._plan is not None:
+                        ending.note_stopped(self._plan.cluster_id)
                 finally:
                     self._loop.call_soon_threadsafe(self._loop.stop)
                     self._thread.join(_START_TIMEOUT_S)

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import pickle
 import signal
+import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
+from waiting import PATIENCE_S
 
 from raftlog.client.work.protocol import JobIdentity
 from raftlog.testing import LocalCluster
@@ -241,3 +245,124 @@ def test_a_stopped_deployment_can_limit_its_clean_up_with_an_alarm(before, tmp_p
         ended = run_python(STOPPED + before + HANG_UNTIL_ALARM, str(tmp_path / "log"), JOB.encode())
 
     assert ended.returncode == -signal.SIGALRM, ended.stderr
+
+
+# -- records that are still buffered during an outage --------------------------------------------------------
+
+OUTAGE = """
+import atexit, pathlib, pickle, sys
+atexit.register(print, "the last function has run")
+unflushed = open(sys.argv[1] + ".out", "w")
+unflushed.write("written at the teardown")
+log = pickle.loads(pathlib.Path(sys.argv[1]).read_bytes())
+
+def main():
+    producer = log.producer(request_timeout_ms=500, delivery_timeout_ms={timeout_ms})
+    producer.send("logs", b"first").result()
+    print("ready", flush=True)
+    sys.stdin.readline()
+    producer.send("logs", b"buffered")
+    return producer
+
+{run}
+"""
+ASYNCIO = """
+import asyncio
+from raftlog import aio
+
+async def main():
+    producer = aio.Log(log.bootstrap).producer(request_timeout_ms=500, delivery_timeout_ms=1500)
+    await (await producer.send("logs", b"first"))
+    print("ready", flush=True)
+    sys.stdin.readline()
+    await producer.send("logs", b"buffered")
+
+asyncio.run(main())
+"""
+CHILD = """
+import multiprocessing, os, warnings
+warnings.simplefilter("ignore")
+stdin = os.fdopen(os.dup(0))
+
+def in_child():
+    sys.stdin = stdin
+    in_child.producer = main()
+
+child = multiprocessing.get_context("fork").Process(target=in_child)
+child.start()
+child.join()
+sys.exit(child.exitcode)
+"""
+
+
+@contextmanager
+def exiting_during_an_outage(tmp_path, run="producer = main()", timeout_ms=600_000):
+    with LocalCluster(brokers=3) as cluster:
+        cluster.log.create_topic("logs")
+        (tmp_path / "log").write_bytes(pickle.dumps(cluster.log))
+        command = [sys.executable, "-c", OUTAGE.format(run=run, timeout_ms=timeout_ms), str(tmp_path / "log")]
+        with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=PIPE, text=True) as program:
+            try:
+                assert program.stdout.readline() == "ready\n"
+                cluster.kill_broker(1)
+                cluster.kill_broker(2)
+                program.stdin.close()
+                yield cluster, program
+            finally:
+                program.kill()
+
+
+def wait_for_notice(program):
+    assert any("does not end before that, unless you press Ctrl-C" in line for line in program.stderr)
+
+
+@pytest.mark.slow
+def test_an_exit_waits_for_its_records_and_says_so(tmp_path):
+    run = "from raftlog.client.cluster import ending; ending.patience.give_up(); producer = main()"
+    with exiting_during_an_outage(tmp_path, run) as (cluster, program):
+        wait_for_notice(program)
+        with pytest.raises(subprocess.TimeoutExpired):
+            program.wait(3)
+        cluster.restart_broker(1)
+        assert program.wait(PATIENCE_S) == 0
+        with cluster.log.consumer("logs") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"first", b"buffered"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "run", ["producer = main()", "main()", ASYNCIO, CHILD], ids=["open", "dropped", "asyncio", "child"]
+)
+def test_an_exit_that_drops_records_has_code_1_and_cleans_up(tmp_path, run):
+    with exiting_during_an_outage(tmp_path, run, timeout_ms=1500) as (_, program):
+        assert program.wait(PATIENCE_S) == 1
+        assert "its delivery failed" in program.stderr.read()
+        assert program.stdout.read() == "the last function has run\n"
+    assert (tmp_path / "log.out").read_text() == "written at the teardown"
+
+
+@pytest.mark.slow
+def test_ctrl_c_ends_the_wait_of_an_exit(tmp_path):
+    run = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); producer = main()"
+    with exiting_during_an_outage(tmp_path, run) as (_, program):
+        wait_for_notice(program)
+        program.send_signal(signal.SIGINT)
+        assert program.wait(PATIENCE_S / 2) == 1
+        assert "1 records are still in flight" in program.stderr.read()
+
+
+STOPS_ITS_CLUSTER = """
+import copy
+from raftlog.testing import LocalCluster
+
+with LocalCluster() as cluster:
+    cluster.log.create_topic("logs")
+    producer = copy.copy(cluster.log).producer(delivery_timeout_ms=3_600_000)
+    producer.send("logs", b"first").result()
+producer.send("logs", b"too late")
+"""
+
+
+def test_an_exit_does_not_wait_for_a_cluster_that_the_program_has_stopped():
+    ended = run_python(STOPS_ITS_CLUSTER)
+    assert (ended.returncode, "1 records are still in flight" in ended.stderr) == (1, True), ended.stderr

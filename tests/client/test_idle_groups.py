@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog.actors.broker_processes import ClusterSpec
-from raftlog.api.extension import cluster_of
-from raftlog.client.admin.health import check
+from raftlog.client.admin.health.rules import judge
 from raftlog.config import DAY_MS, BrokerConfig
 from raftlog.errors import UnknownGroup
 from tests.broker.coordinators.coordination_kit import ClassicWorld
@@ -40,7 +39,8 @@ def test_a_group_keeps_its_offsets_for_as_long_as_its_topic_exists():
 @pytest.mark.slow
 def test_health_reports_an_abandoned_group_for_a_month():
     def kinds():
-        report = world.run(check(cluster_of(world.log), lag_max=1))
+        cluster = world.run(world.log.describe_cluster())
+        report = judge(cluster, [], [world.run(world.log.describe_group("job"))], lag_max=1)
         return sorted(problem.kind for problem in report.problems if "job" in problem.what)
 
     with IdleWorld() as world:

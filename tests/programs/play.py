@@ -133,7 +133,7 @@ class Run:
         return Verdict(faults, excuses, job.errors)
 
     async def _is_any_result_lost(self, log: Any) -> bool:
-        """Return whether a missing result can no longer be written, because the group has passed its input."""
+        """Return whether a result is missing although the group has passed its input."""
         job = self.job
         missing = set(job.expected)
         if self.shape.kind != "orders":

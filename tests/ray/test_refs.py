@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import logging
 import os
 import signal
 import threading
@@ -138,7 +137,7 @@ def test_a_ref_gives_the_same_outcome_as_result(deliveries, wait, how, outcome, 
 
 
 @pytest.mark.parametrize("how", SENDS)
-def test_failures_that_only_ray_wait_has_seen_are_logged(log, how, caplog):
+def test_failures_that_only_ray_wait_has_seen_fail_the_flush(log, how):
     log.create_topic(topic := f"waited-{how}")
     with log.producer(compression="none") as producer:
         producer.send(topic, b"first").result()
@@ -147,9 +146,9 @@ def test_failures_that_only_ray_wait_has_seen_are_logged(log, how, caplog):
             refs = [SENDS[how](producer, topic).ref for _ in range(4)]
         ray.wait(refs, num_returns=len(refs), timeout=PATIENCE_S)
 
-    (logged,) = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    assert logged.startswith(f"{4 if how == 'send' else 12} of the records")
-    assert "UnknownTopic" in logged
+        with pytest.raises(errors.DeliveryFailed, match="UnknownTopic") as raised:
+            producer.flush()
+        assert raised.value.count == (4 if how == "send" else 12)
 
 
 def test_a_ref_does_not_wait_for_a_blocked_io_thread(log):

@@ -40,7 +40,7 @@ from raftlog.net.rpc_processors import (
 from raftlog.record.mirror_notes import decode_note, mirrored_topic
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
+from raftlog.record.worker_status import ABANDONED, FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
 from raftlog.state.groups import GroupsState, Offset
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
@@ -54,6 +54,10 @@ _GROUP_COST: Final = 10
 _POSITION_COST: Final = 2
 """The cost of computing a position. Any other visit of a position costs one."""
 _REQUEST_COST: Final = 50
+ABANDONED_AFTER_MS: Final = 30 * 86_400_000
+"""A group that is unused for this long is no longer reported as stalled or behind. Its offsets do not
+expire, so the report would otherwise stay for ever.
+"""
 _RECHECK_S: Final = 600.0
 """How long a known unread record is assumed to exist. Retention may delete it, but reading it every time
 would be costly, since it may be in the archive.
@@ -293,6 +297,10 @@ class GroupStatus:
             presence, since = _presence_of_consumers(replica, name)
         else:
             presence, since = _presence_of_processor(processor, described, now)
+        # A processor's queue keeps retention from deleting records, so it stays a problem.
+        is_queue = processor is not None and processor.setup.is_queue
+        if presence in (STOPPED, LOST) and not is_queue and _is_abandoned(replica, name):
+            presence = ABANDONED
 
         # If the group belongs to a mirror of an external Kafka topic, begin with the partitions that the
         # mirror has yet to copy.
@@ -407,6 +415,16 @@ def _presence_of_consumers(replica: GroupReplica, name: str) -> tuple[str, float
     if change is not None and change.has_expired:
         return LOST, change.since_ms / 1000
     return STOPPED, float("-inf")
+
+
+def _is_abandoned(replica: GroupReplica, name: str) -> bool:
+    """Return whether a group has had neither a member nor a commit for ABANDONED_AFTER_MS."""
+    group = replica.machine.groups.get(name)
+    if group is None or replica.machine.members(name):
+        return False
+    limit_ms = replica.leader_time_ms() - ABANDONED_AFTER_MS
+    commits = replica.machine.offsets.get(name, {}).values()
+    return group.empty_since_ms < limit_ms and all(commit.time_ms < limit_ms for commit in commits)
 
 
 def _presence_of_processor(processor: Processor, row: ProcessorRow, now: float) -> tuple[str, float]:

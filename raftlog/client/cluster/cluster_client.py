@@ -81,8 +81,8 @@ queried brokers may be down.
 _REFRESH_FANOUT: Final = 3
 """The number of brokers that a metadata refresh queries concurrently."""
 LEAVE_S: Final = 30.0
-"""How long :meth:`ClusterClient.close` waits for producers that are still open to deliver their records. It
-waits equally long for the other open handles, such as consumers.
+"""How long :meth:`ClusterClient.close` waits for the handles that are still open, such as consumers. The
+records of a producer have their own timeout instead.
 """
 
 LeadersChanged = Callable[[list[PartitionView]], None]
@@ -94,8 +94,8 @@ class OpenProducer(Protocol):
     @property
     def has_undelivered(self) -> bool: ...
 
-    async def leave(self, timeout: float | None = None) -> None:
-        """Deliver the buffered records and close, dropping any that remain after ``timeout`` seconds."""
+    async def leave(self, timeout: float | None = None, *, waits: bool = True) -> None:
+        """Deliver the buffered records and close. See :meth:`ProducerCore.leave`."""
 
 
 class _LastRefresh(NamedTuple):
@@ -159,6 +159,10 @@ class ClusterClient:
         """
         self.producers: dict[OpenProducer, None] = {}
         """The producers that are not closed."""
+        self.on_records_dropped: Callable[[], None] = lambda: None
+        """Called when a producer that the program has not closed drops records."""
+        self.is_stopped_by_process: Callable[[], bool] = lambda: False
+        """Returns whether this process has stopped the cluster."""
         self.dependents: Final = Dependents()
         self.activity: Final = ActivityReporter(
             self.connections, partial(_has_any, self.producers, self.dependents)
@@ -891,11 +895,11 @@ class ClusterClient:
         """Whether a producer, consumer, queue or run is still open."""
         return _has_any(self.producers, self.dependents)
 
-    async def close_handles(self) -> None:
+    async def close_handles(self, timeout: float = LEAVE_S) -> None:
         """Close queues, runs and consumers, and then the producers, which deliver their buffered records."""
-        await self.dependents.close_all(LEAVE_S)
+        await self.dependents.close_all(timeout)
         if self.producers:
-            await asyncio.gather(*(producer.leave(LEAVE_S) for producer in list(self.producers)))
+            await asyncio.gather(*(producer.leave(timeout) for producer in list(self.producers)))
 
     async def close(self) -> None:
         """Close the client's handles, and then its connections.

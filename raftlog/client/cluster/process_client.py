@@ -18,9 +18,10 @@ import dataclasses
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import msgspec
 
@@ -178,23 +179,39 @@ class ProcessClient:
         if self._claim():
             self.close_soon()
 
-    def end(self) -> None:
+    def end(self, *, is_interrupted: bool) -> bool:
         """Deliver buffered records, leave groups and disconnect at process exit.
 
         Later ``atexit`` functions can still use the client, which then reconnects.
+
+        Args:
+            is_interrupted: Whether Ctrl-C has ended the wait for another client, so that none is waited for.
+
+        Returns:
+            Whether Ctrl-C has ended a wait.
         """
         for handle in list(self.handles):
             handle._end()
 
-        self.io.call(self.cluster.dependents.close_all(max(ending.patience.left(), CLOSE_TIMEOUT_S)))
-        producers: list[Any] = list(self.cluster.producers)
-        for producer in producers:
-            with ending.patience:
-                self.io.call(producer.end(ending.patience.left()))
+        began_at = time.monotonic()
+        try:
+            if not is_interrupted:
+                timeout_s = max(ending.patience.left(), CLOSE_TIMEOUT_S)
+                self.io.call(self.cluster.close_handles(timeout_s))
+        except KeyboardInterrupt, SystemExit:  # A signal's handler has ended the wait.
+            is_interrupted = True
+        if is_interrupted:
+            self.io.call(self._drop_records())
+        if is_interrupted or (ending.has_dropped_records and time.monotonic() - began_at > ending.PATIENCE_S):
+            ending.patience.give_up()
 
         with contextlib.suppress(RaftlogError, TimeoutError):
             self.io.call(self.cluster.close(), CLOSE_TIMEOUT_S)
         self.cluster = self.io.call(_create_cluster_client(self._bootstrap))
+        return is_interrupted
+
+    async def _drop_records(self) -> None:
+        await asyncio.gather(*(producer.leave(0, waits=False) for producer in list(self.cluster.producers)))
 
 
 async def _create_cluster_client(bootstrap: Bootstrap) -> ClusterClient:
@@ -214,6 +231,8 @@ def process_client(bootstrap: Bootstrap) -> ClusterClient:
         refresh=refresh_through_ray(bootstrap),
         identities=process_pool(bootstrap.cluster_id),
     )
+    client.is_stopped_by_process = lambda: ending.has_stopped(bootstrap.cluster_id)
+    client.on_records_dropped = ending.note_dropped_records
     client.suggestions = Suggestions()
     client.activity.start()
     return client
@@ -284,12 +303,14 @@ def _at_exit() -> None:
     clients = [
         client for client in {*_clients, *_closing_clients, *_spare_clients} if client.pid == os.getpid()
     ]
+    is_interrupted = False
     for client in clients:
-        client.end()
+        is_interrupted = client.end(is_interrupted=is_interrupted)
     if clients:
         io = clients[0].io
         with contextlib.suppress(TimeoutError):
             io.call(io.cancel_tasks(), CLOSE_TIMEOUT_S)
+    ending.set_exit_code()
 
 
 def _before_exit(pid: int) -> None:
@@ -308,10 +329,7 @@ def _before_exit_of_child() -> None:
     Such a child does not run ``atexit`` functions, but it does wait for its threads. An extra thread
     therefore waits until all other threads have ended, and then delivers the records.
     """
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is None or multiprocessing.parent_process() is None:
-        return
-    if multiprocessing.get_start_method(allow_none=True) != "spawn":
+    if ending.is_forked_by_multiprocessing():
         threading.Thread(target=_after_other_threads, name="raftlog-exit", daemon=False).start()
 
 

@@ -10,7 +10,7 @@ its session expires, and its partitions then move to the remaining members.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftlog.client.cluster.handle import listed
@@ -81,7 +81,7 @@ class BoundedRead:
                 hint="if the topic was created again, read again to get its records",
             )
 
-    def _log_wait(self, awaited: list[SilentOwner]) -> None:
+    def _log_wait(self, awaited: Sequence[SilentOwner]) -> None:
         """Log each group member for whose heartbeat the read has been waiting longer than QUIET_WAIT_S."""
         earlier = self._warning_deadlines
         self._warning_deadlines = {

@@ -29,7 +29,7 @@ class SentOffsets:
         self.failed: Final = FailedTransactions(assignment)
         assignment.on_read = self.failed.note_read
         self._rejected_id: str | None = None
-        """The transactional id whose ``send_offsets`` has raised because the program read on after an abort."""
+        """The transactional id whose ``send_offsets`` has failed because the program had read on."""
 
     def note_leaving(self, partitions: Collection[AssignedPartition]) -> None:
         """Remember the open records of partitions that the consumer is giving up."""
@@ -49,8 +49,8 @@ class SentOffsets:
         if skipped := self.failed.skipped_by(transaction.transactional_id):
             self._rejected_id = transaction.transactional_id
             raise StaleMember(
-                f"this consumer of group {self._member.group!r} has read on after a transaction failed, so its "
-                f"offsets would skip that transaction's records in {skipped}",
+                f"this consumer of group {self._member.group!r} has read on after a transaction failed, so "
+                f"its offsets would skip that transaction's records in {skipped}",
                 member_epoch=self._member.epoch,
                 hint="abort the transaction, discard all uncommitted work, and call "
                 "consumer.seek_to_committed(); do that after every abort, or call consumer.commit() directly "
@@ -100,9 +100,8 @@ class SentOffsets:
         """
         self.failed.forget(partitions)
         self._forget_settled_rejection()
-        if (
-            is_in_callback
-        ):  # A callback's seek says nothing about the work that the loop around the poll holds.
+        # A callback's seek says nothing about the work that the loop around the poll still holds.
+        if is_in_callback:
             return
         if is_discarding_all or (self._departures.has_raised and not self._has_open_records()):
             self._departures.clear()

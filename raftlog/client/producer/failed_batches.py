@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from raftlog.client.producer.delivery import Completion
 from raftlog.errors import DeliveryFailed
 
-log = logging.getLogger("raftlog.client")
-
 FAILED_KEPT_MIN: Final = 32
 """The list of failed batches is pruned only once it has this many entries."""
 FAILURES_LISTED_MAX: Final = 100
+FAILED_KEPT_MAX: Final = 10_000
+"""Of older failed batches, only the number of unchecked records is kept. A program that reads its errors
+through ObjectRefs may never flush.
+"""
 
 
 class _Failure(NamedTuple):
     number: int
     """The failure's serial number. The first one has number 1."""
     batch: Completion
-    merged_refs: int = 0
-    """How many records with refs have failed in later batches, for which this entry stands too."""
+    merged_count: int = 0
+    """How many unchecked records have failed in later batches, for which this entry stands too."""
 
     @property
-    def records_with_refs(self) -> int:
-        return self.batch.failures_with_refs() + self.merged_refs
+    def unchecked_count(self) -> int:
+        return self.batch.unobserved_failures() + self.merged_count
 
     def __str__(self) -> str:
         batch = self.batch
@@ -55,22 +56,16 @@ class FailedBatches:
         self._batches.append(_Failure(self._count, batch))
 
     def _prune(self) -> None:
-        """Keep the failures that ``flush`` has to raise, and one entry for all that it only has to log."""
-        kept = []
-        with_refs = []
-        for failure in self._unreported():
-            if failure.batch.unobserved_failures():
-                kept.append(failure)
-            elif failure.records_with_refs:
-                with_refs.append(failure)
-
-        if with_refs:
-            first, *others = with_refs
-            merged_refs = first.merged_refs + sum(failure.records_with_refs for failure in others)
+        """Keep the failures that ``flush`` has to raise, and merge the oldest ones if there are too many."""
+        kept = [failure for failure in self._unreported() if failure.unchecked_count]
+        if len(kept) > FAILED_KEPT_MAX:
+            # The program is most likely to check the newest deliveries yet, so those stay separate.
+            first, *others = kept[: len(kept) - FAILED_KEPT_MAX + 1]
+            merged_count = first.merged_count + sum(failure.unchecked_count for failure in others)
             # With the last number, the entry survives a concurrent flush that has seen only the first ones.
-            kept.append(_Failure(with_refs[-1].number, first.batch, merged_refs))
+            kept[: len(others) + 1] = [_Failure(others[-1].number, first.batch, merged_count)]
 
-        self._batches = sorted(kept, key=lambda failure: failure.number)
+        self._batches = kept
         self._prune_at = max(2 * len(kept), FAILED_KEPT_MIN)
 
     def _unreported(self) -> list[_Failure]:
@@ -85,17 +80,13 @@ class FailedBatches:
     def report(self) -> None:
         """Report each failure once, unless the user has checked the record's result.
 
-        raftlog cannot know whether a program has read an ObjectRef. Raising would break the programs that
-        have, so the failures of records with refs are logged.
-
         Raises:
-            DeliveryFailed: Records without refs have failed.
+            DeliveryFailed: Records have failed.
         """
         failures = self._unreported()
         if not failures:
             return
 
-        _log_failures_with_refs(failures)
         error = _delivery_failed(failures)
         # Mark the failures only now, so that the next flush reports them if this thread is interrupted
         # earlier.
@@ -104,22 +95,11 @@ class FailedBatches:
             raise error
 
 
-def _log_failures_with_refs(failures: Sequence[_Failure]) -> None:
-    with_refs = [failure for failure in failures if failure.records_with_refs]
-    if with_refs:
-        log.error(
-            "%d of the records whose `ref` was taken were not delivered. ray.get raises their errors, but "
-            "ray.wait counts them as ready. The first failed at %s",
-            sum(failure.records_with_refs for failure in with_refs),
-            with_refs[0],
-        )
-
-
 def _delivery_failed(failures: Sequence[_Failure]) -> DeliveryFailed | None:
     texts: list[str] = []
     count = 0
     for failure in failures:
-        unobserved = failure.batch.unobserved_failures()
+        unobserved = failure.unchecked_count
         if unobserved:
             texts += [str(failure)] * min(unobserved, FAILURES_LISTED_MAX - len(texts))
             count += unobserved

@@ -826,10 +826,10 @@ class Sender:
         batches = self._unlogged
         self._unlogged = []
 
-        unnoticed = [batch for batch in batches if _count_unnoticed(batch)]
+        unnoticed = [batch for batch in batches if batch.unobserved_failures()]
         if unnoticed and self.failed.has_unreported():
             self._next_warning_at = self._loop.time() + FAILURE_WARNING_INTERVAL_S
-            count = sum(_count_unnoticed(batch) for batch in unnoticed)
+            count = sum(batch.unobserved_failures() for batch in unnoticed)
             last = unnoticed[-1]
             log.warning(
                 "a producer has failed to deliver %d of its records, and does not send them again. The last "
@@ -847,10 +847,6 @@ class Sender:
             queue.window.give_up(batch)
         for batch in [*sent, *self.accumulator.remove_all(queue)]:
             self._fail(batch, error)
-
-
-def _count_unnoticed(batch: ProducerBatch) -> int:
-    return batch.unobserved_failures() + batch.failures_with_refs()
 
 
 def _too_late(batch: ProducerBatch) -> DeliveryTimeout:

@@ -28,7 +28,7 @@ log = logging.getLogger("raftlog.client")
 _BREAKABLE_FAILURES_MAX: Final = 10
 """The default of ``failures_max`` with ``retries``, for a worker that holds something which can break."""
 
-_TASK_CONSUMER_SETTINGS: Final = ({}, {"auto_offset_reset": "earliest"})
+_TASK_CONSUMER_SETTINGS: Final[tuple[dict[str, str], ...]] = ({}, {"auto_offset_reset": "earliest"})
 _RESERVED: Final = frozenset(
     {"group", "assign", "semantics", "transactional_id", "transaction_timeout_ms", "auto_commit"}
     | {"on_assigned", "on_revoked", "on_lost", "key_serializer"}

@@ -13,7 +13,6 @@ import msgspec
 import pytest
 
 from raftlog import aio
-from raftlog.client.cluster import cluster_client as cluster_module
 from raftlog.errors import CorruptBatch
 from tests.client.fake_cluster import refuse
 from tests.client.real_world import TOPIC, RealWorld, run_python, wait_until
@@ -91,7 +90,7 @@ def test_a_producer_that_is_dropped_is_freed_while_its_log_is_open(world: RealWo
 
 
 def test_undeliverable_records_are_reported_when_the_loop_ends(
-    world: RealWorld, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    world: RealWorld, caplog: pytest.LogCaptureFixture
 ) -> None:
     log = aio.Log(world.bootstrap)
     world.cluster.faults.append(refuse(CorruptBatch("bad luck")))
@@ -99,11 +98,6 @@ def test_undeliverable_records_are_reported_when_the_loop_ends(
         asyncio.run(report(log, b"v", **LINGER))
     assert "1 of the records sent were not delivered" in caplog.text
     assert "bad luck" in caplog.text
-
-    monkeypatch.setattr(cluster_module, "LEAVE_S", 0.0)
-    with pytest.warns(ResourceWarning):
-        asyncio.run(report(log, b"v", **LINGER))
-    assert "1 records are still in flight after 0 s" in caplog.text
 
 
 @pytest.mark.slow

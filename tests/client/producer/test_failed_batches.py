@@ -7,43 +7,41 @@ import asyncio
 import pytest
 from waiting import until
 
+from raftlog.client.producer import failed_batches
 from raftlog.client.producer.delivery import NO_OFFSET, Completion
-from raftlog.client.producer.failed_batches import FAILED_KEPT_MIN, FailedBatches
+from raftlog.client.producer.failed_batches import FailedBatches
 from raftlog.errors import DeliveryFailed, RecordTooLarge
 from raftlog.testing import LocalCluster
 
 
-def failed_batch(cause: str, *, with_refs=(), checked=()) -> Completion:
+def failed_batch(cause: str, *, checked=()) -> Completion:
     batch = Completion("orders", 0, loop=None)
     batch.count = 3
-    batch.mark_refs_taken(with_refs)
     for index in checked:
         batch.mark_observed(index)
     batch.complete(NO_OFFSET, RecordTooLarge(cause))
     return batch
 
 
-def test_each_failure_is_raised_or_logged_once_unless_it_was_checked(caplog):
+def test_each_failure_is_raised_once_unless_it_was_checked():
     failed = FailedBatches()
-    failed.add(failed_batch("large", with_refs=[0, 1], checked=[1]))
+    failed.add(failed_batch("large", checked=[1]))
 
     with pytest.raises(DeliveryFailed) as caught:
         failed.report()
     failed.report()
-    assert caught.value.count == 1
-    assert [record.getMessage()[:16] for record in caplog.records] == ["1 of the records"]
+    assert caught.value.count == 2
 
 
-def test_a_producer_that_never_flushes_keeps_few_failures_with_refs(caplog):
+def test_a_producer_that_never_flushes_keeps_few_failures_and_counts_all(monkeypatch):
+    monkeypatch.setattr(failed_batches, "FAILED_KEPT_MAX", 50)
     failed = FailedBatches()
     for number in range(10_000):
-        failed.add(failed_batch(f"cause {number}", with_refs=range(3)))
-    assert len(failed._batches) <= FAILED_KEPT_MIN
+        failed.add(failed_batch(f"cause {number}"))
+    assert len(failed._batches) <= 100
 
-    failed.report()
-    (message,) = caplog.messages
-    assert message.startswith("30000 of the records")
-    assert message.endswith("RecordTooLarge: cause 0")
+    with pytest.raises(DeliveryFailed, match=r"30000 of the records .* RecordTooLarge: cause 0"):
+        failed.report()
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, asyncio.CancelledError, KeyboardInterrupt])

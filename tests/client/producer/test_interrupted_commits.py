@@ -314,10 +314,9 @@ def test_a_transaction_that_ended_normally_rejects_further_calls(world):
 # -- signals -------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited:RuntimeWarning")
 @pytest.mark.parametrize("reaction", ["abort", "commit", "begin"])
 @pytest.mark.quick_cases("abort")
-def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction, caplog):
+def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction):
     believed = []
 
     def has_committed(producer, txn):
@@ -325,12 +324,14 @@ def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction, capl
             txn.commit()
             return True
         if reaction == "begin":
-            caplog.clear()
             try:
                 producer.transaction().begin().abort()
+            except AlreadyCommitted:
+                producer.transaction().begin().abort()  # The error comes only once.
+                return True
             except InvalidTransaction:  # The signal came before the first line of ``commit``.
                 txn.abort()
-            return "has committed" in caplog.text
+            return False
         try:
             txn.abort()
         except AlreadyCommitted:
@@ -360,7 +361,7 @@ def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction, capl
         with cluster.log.consumer(TOPIC) as consumer:
             assert [record.value for record in consumer.records(until="end")] == believed
     assert len(believed) > 1, "some interrupted commits should have succeeded"
-    gc.collect()  # The coroutines that never started must warn in this test, which ignores that.
+    gc.collect()  # A coroutine that an interrupt has kept from starting would warn now, and fail the test.
 
 
 def test_concurrent_first_transactions_do_not_fence_their_producer(

@@ -16,7 +16,7 @@ from waiting import PATIENCE_S
 
 from raftlog import Log
 from raftlog.client.producer.sync_producer import Producer
-from raftlog.errors import Closed
+from raftlog.errors import AlreadyCommitted, Closed
 from raftlog.testing.local_cluster import LocalCluster
 from tests.client.interrupts import Interrupted, Steps, steps_of
 from tests.client.real_world import TOPIC, RealWorld
@@ -131,6 +131,8 @@ def test_exception_at_any_step_keeps_a_transaction_atomic() -> None:
                     number = 2 * step + abort
                     with Steps(step), suppress(Interrupted):
                         transact(producer, number, abort)
+                    with suppress(AlreadyCommitted):
+                        producer.transaction().begin().abort()
                     transact(producer, -number)
         with log.consumer(TOPIC) as consumer:
             found = Counter(tuple(map(int, record.value.split())) for record in consumer.records(until="end"))

@@ -113,7 +113,11 @@ def test_invalid_uses_of_transactions_are_rejected() -> None:
                     await ended_inside.send(TOPIC, b"given up", partition=0)
                     await ended_inside.abort()
                 with pytest.raises(ConfigError, match="900001"):
-                    log.producer(transactional_id=TXN, transaction_timeout_ms=900_001)
+                    await (
+                        log.producer(transactional_id="slow", transaction_timeout_ms=900_001)
+                        .transaction()
+                        .begin()
+                    )
 
         world.run(work())
         assert world.read() == [b"inside"]

@@ -21,7 +21,7 @@ from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import pipeline_of, stage_of
 from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
 from raftlog.record.time_status import explain_lateness
-from raftlog.record.worker_status import FAILED, LOST, RUNNING, STOPPED, STUCK, WAITING
+from raftlog.record.worker_status import ABANDONED, FAILED, LOST, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
@@ -35,10 +35,6 @@ STOPPED_STALL_MAX_S: Final = 25 * 3_600
 """A group whose readers have left is reported if records have waited for this time. A daily job stays below
 it.
 """
-ABANDONED_S: Final = 30 * 86_400
-"""A group without readers is no longer reported once records have waited for this time. Its offsets do not
-expire, so the report would otherwise stay for ever.
-"""
 BACKLOG_MAX_S: Final = 300.0
 """The health check reports a backlog if a running pipeline stage has left a record unread in an internal
 topic for this many seconds.
@@ -48,7 +44,7 @@ _STALL_MAX_S: Final[dict[str | None, int]] = {
     RUNNING: RUNNING_STALL_MAX_S,
     STOPPED: STOPPED_STALL_MAX_S,
 }
-"""The limit for each value of ``GroupDescription.presence``. A processor that has finished has none."""
+"""The limit for each value of ``GroupDescription.presence``. A finished or abandoned group has none."""
 
 
 def stalled_groups(survey: Survey) -> Iterator[Problem]:
@@ -62,16 +58,11 @@ def stalled_groups(survey: Survey) -> Iterator[Problem]:
             yield Problem(
                 "processor", "attention", f"the processor of group {name} {what}", f"{do}; see {inspect}"
             )
-        elif group.stalled_s >= _STALL_MAX_S.get(group.presence, math.inf) and not _is_abandoned(group):
+        elif group.stalled_s >= _STALL_MAX_S.get(group.presence, math.inf):
             cause, do = _cause_of_stall(group, survey)
             lapse = "has not copied from Kafka" if mirrored_topic(group.name) else "has left records unread"
             what = f"group {name} {lapse} for {format_rounded_duration(group.stalled_s)}"
             yield Problem("stalled", "attention", f"{what}, {cause}", f"{do}; see {inspect}")
-
-
-def _is_abandoned(group: GroupDescription) -> bool:
-    # A processor's queue keeps retention from deleting records, so it stays a problem.
-    return group.presence != RUNNING and group.protocol != QUEUE_PROTOCOL and group.stalled_s >= ABANDONED_S
 
 
 def _trouble_of(processor: ProcessorDescription) -> tuple[str, str]:
@@ -265,7 +256,7 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
     far_behind = [
         group
         for group in survey.groups
-        if group.lag > lag_max and group.protocol != QUEUE_PROTOCOL and not _is_abandoned(group)
+        if group.lag > lag_max and group.protocol != QUEUE_PROTOCOL and group.presence != ABANDONED
     ]
     if not far_behind:
         return
