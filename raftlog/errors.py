@@ -208,6 +208,15 @@ class DeserializationError(RaftlogError, ValueError):
     hint = "seek past it with consumer.seek(topic_partition, offset + 1)"
 
 
+class AmbiguousKey(RaftlogError):
+    """A table has seen records of one key in two partitions. Partitions have no common order, so the key's
+    newest value is unknown. Details: topic.
+
+    Remedy: Give all producers the same partitioner, and do not add partitions to the topic. Then write the
+    current values to a new topic, and read that one.
+    """
+
+
 class TimeLimitExceeded(RaftlogError, TimeoutError):
     """A call of a processor's or a queue's function has not returned within ``time_limit``.
 

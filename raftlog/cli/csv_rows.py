@@ -45,6 +45,7 @@ class Rows:
 
     Attributes:
         number: The number of the last line of the row that was yielded most recently.
+        separator: The cell separator. It is None until it has been detected.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Rows:
         types: ColumnTypes | None = None,
     ) -> None:
         self._lines = lines
-        self._separator = separator
+        self.separator = separator
         self._key = key
         self._time = time
         self._header_line = header_line
@@ -107,7 +108,7 @@ class Rows:
         for _ in itertools.islice(lines, first_line - 1):
             pass
 
-        separator = self._separator or (separator_line[1] if separator_line else None)
+        separator = self.separator or (separator_line[1] if separator_line else None)
         layout = find_layout(
             read_ahead,
             first_line,
@@ -119,6 +120,7 @@ class Rows:
             raise BadLine(f"--header-line is {first_line}, but that line is empty or beyond the input's end")
         if layout is None:
             return iter(())
+        self.separator = layout.separator
 
         self._skip_to_header(lines, layout.header_line, first_line)
 

@@ -18,7 +18,7 @@ from raftlog.cli.questions import ask
 from raftlog.cli.restoring import is_at_terminal, rewind_group, with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
-from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, as_written, check_number, say_time
 from raftlog.errors import ConfigError, RaftlogError, UnknownGroup
 from raftlog.record.pipeline_layout import PipelineLayout, late_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -455,7 +455,7 @@ def reset(
         flag_option(
             "--create/--no-create",
             help="Whether to create the group if it does not exist. By default, the command asks on a "
-            "terminal, and otherwise creates the group with a warning.",
+            "terminal, and otherwise fails.",
         ),
     ] = None,
     as_json: JsonOption = False,
@@ -475,21 +475,12 @@ def reset(
             change = partial(log.reset_offsets, group, topic, target, create=bool(create))
             offsets = with_restore_point(change, asks=not yes and is_at_terminal())
         except UnknownGroup as error:
-            # The group does not exist. Fail if the user has decided that with a flag, and otherwise ask.
-            if create is not None:
-                raise
-            _confirm_group_creation(error)
+            if create is not None or not is_at_terminal():
+                raise UnknownGroup(error.message, hint="to create the group, pass --create") from None
+            say(error.message)
+            ask("Create it?")
             offsets = log.reset_offsets(group, topic, target, create=True)
     _print_offsets(offsets, as_json)
-
-
-def _confirm_group_creation(error: UnknownGroup) -> None:
-    """Warn that the group does not exist. On a terminal, ask whether to create it."""
-    say(f"warning: {error.message}")
-    if is_at_terminal():
-        ask("Create it?")
-    else:
-        say("creating the group: pass --create to silence this warning, or --no-create to fail instead")
 
 
 @app.command()
@@ -613,4 +604,4 @@ def _parse_reset_target(text: str, topic: str, partitions: list[int] | None) -> 
             f"--to must be earliest, latest, an offset or a time, got {text!r}",
             hint=f"a time is {TIMES_HELP}",
         )
-    return moment
+    return as_written(text, moment)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import msgspec
@@ -14,7 +14,6 @@ from raftlog.cli.time_column import TimeColumn, UntimedRow
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _SPLIT_LIST_HINT: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
 _ONE_PER_LINE_HINT: Final = f"{_SPLIT_LIST_HINT}, and jq -c . FILE does the same for each value"
-_LIST_WARNING: Final = f"warning: line 1 is a list, which becomes a single record; {_SPLIT_LIST_HINT}"
 _LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
 _ANY_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS_DECODER: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -28,7 +27,7 @@ class JsonLines:
         key: The name of the field that holds the record's key. The field is a string, a number (used as
             written), or null for a record without a key.
         time: The name of the field that holds the timestamp.
-        warn: Prints a warning.
+        is_confirmed: Whether the user has passed --yes, which allows a list as the first line.
         times: Parses the timestamps.
 
     Attributes:
@@ -40,13 +39,13 @@ class JsonLines:
         lines: Iterable[str],
         key: str | None,
         time: str | None,
-        warn: Callable[[str], None],
+        is_confirmed: bool,
         times: TimeColumn,
     ) -> None:
         self._lines = lines
         self._key = key
         self._time = time
-        self._warn = warn
+        self._is_confirmed = is_confirmed
         self._times = times
         self.number = 0
 
@@ -62,11 +61,11 @@ class JsonLines:
 
     def untimed(self) -> Iterator[UntimedRow]:
         """Yield the lines without parsing their times."""
-        return _parse_lines(self._lines, self._key, self._time, self._warn)
+        return _parse_lines(self._lines, self._key, self._time, is_confirmed=self._is_confirmed)
 
 
 def _parse_lines(
-    lines: Iterable[str], key: str | None, time: str | None, warn: Callable[[str], None]
+    lines: Iterable[str], key: str | None, time: str | None, *, is_confirmed: bool
 ) -> Iterator[UntimedRow]:
     """Yield each non-empty line as a record whose value is the line itself, after checking that it is JSON.
 
@@ -83,8 +82,8 @@ def _parse_lines(
             raise BadLine(f"line {number} is not valid JSON: {error}", hint=_ONE_PER_LINE_HINT) from None
 
         if key is None and time is None:
-            if number == 1 and _LIST_OF_OBJECTS.match(value):
-                warn(_LIST_WARNING)
+            if number == 1 and not is_confirmed and _LIST_OF_OBJECTS.match(value):
+                raise _whole_list_error()
             yield UntimedRow(number, Line(None, value), None)
             continue
 
@@ -115,29 +114,38 @@ def _string_field(fields: dict[str, msgspec.Raw], name: str) -> str | None:
     return None if written == b"null" else written.decode()
 
 
-def warn_if_json_input(lines: Iterable[Line], key: str | None, warn: Callable[[str], None]) -> Iterator[Line]:
-    """Yield the lines unchanged, and warn if the first one looks like JSON that the user expects to be
-    parsed.
+def reject_json_input(lines: Iterable[Line], key: str | None) -> Iterator[Line]:
+    """Yield the lines unchanged, unless the first one looks like JSON that the user expects to be parsed.
+
+    Raises:
+        BadLine: The first line looks like that.
     """
     rest = iter(lines)
     # This loop runs at most once, to inspect the first line if there is one.
     for first in rest:
         value = (first.value or b"").strip()
         if value in (b"[", b"{") or value.startswith(b"```"):
-            warn(
-                f"warning: each line becomes a record, including {value[:3].decode()!r}; use --jsonl to "
-                "accept only JSON"
+            raise BadLine(
+                f"each line would become a record, including {value[:3].decode()!r}",
+                hint=f"{_ONE_PER_LINE_HINT}; pass --yes to write the lines as they are",
             )
-        elif _LIST_OF_OBJECTS.match(value):
-            warn(_LIST_WARNING)
-        elif key is not None and _has_field(value, key):
-            warn(
-                f"warning: every record gets the literal key {key!r}; pass --jsonl to use the field "
-                f"{key!r} as the key"
+        if _LIST_OF_OBJECTS.match(value):
+            raise _whole_list_error()
+        if key is not None and _has_field(value, key):
+            raise BadLine(
+                f"every record would get the literal key {key!r}",
+                hint=f"pass --jsonl to use the field {key!r} as the key, or --yes to use the literal key",
             )
         yield first
         break
     yield from rest
+
+
+def _whole_list_error() -> BadLine:
+    return BadLine(
+        "line 1 is a list, which would become a single record",
+        hint=f"{_SPLIT_LIST_HINT}; pass --yes to write it as it is",
+    )
 
 
 def _has_field(value: bytes, name: str) -> bool:

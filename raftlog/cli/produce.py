@@ -19,12 +19,12 @@ from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.json_records import partitions_needed
 from raftlog.cli.lines import (
+    BadLine,
     parse_timestamp_ms,
 )
 from raftlog.cli.produce_input import InputFormat, InputReader
 from raftlog.cli.produce_sending import Destination, Upload, check_partitions
 from raftlog.cli.progress import Progress
-from raftlog.cli.questions import ask_at_terminal
 from raftlog.cli.session import ClusterOption, connected, explain, say
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import (
@@ -87,8 +87,8 @@ def produce(
         flag_option(
             "--typed",
             help="With --csv: write numbers, booleans and nulls, with one type for each column. The whole "
-            "input is read first. A column with values such as 00501 or 1,234 is written as strings. "
-            "If most of its cells are numbers, the command first asks, provided that it runs in a terminal.",
+            "input is read first. A column with values such as 00501 is written as strings. A column of "
+            "numbers with an odd cell is an error. In a file with semicolons, 12,5 is a number.",
         ),
     ] = False,
     timestamp: Annotated[
@@ -156,7 +156,13 @@ def produce(
         bool, flag_option("--quiet", "-q", help="Do not print the number of records written.")
     ] = False,
     yes: Annotated[
-        bool, flag_option("--yes", "-y", help="With --typed: do not ask before writing numbers as strings.")
+        bool,
+        flag_option(
+            "--yes",
+            "-y",
+            help="Write the input even if it looks like a mistake, such as a whole JSON list or, with "
+            "--typed, a column of numbers with an odd cell.",
+        ),
     ] = False,
 ) -> None:
     """Write each line of stdin as a record, and wait until a majority of replicas has acknowledged all of
@@ -201,6 +207,7 @@ def produce(
         header_line=header_line,
         spaces=spaces,
         typed=typed,
+        is_confirmed=yes,
     )
     _check_options(
         json=json,
@@ -239,7 +246,7 @@ def produce(
         tell = (lambda message: None) if quiet else say
         if typed:
             log.describe_topic(topic)  # Fail on an unknown topic before the whole input is copied.
-            _infer_types(reader, files, tell, asks=not yes)
+            _infer_types(reader, files, tell, is_confirmed=yes)
         elif sys.stdin.isatty():
             log.describe_topic(topic)  # Fail on an unknown topic before the user types anything.
             tell("each line that you type becomes a record; press Ctrl-D to finish")
@@ -267,13 +274,17 @@ def _print_count(upload: Upload, *, mentions_empty: bool) -> None:
     typer.echo(f"{upload.count} record{'' if upload.count == 1 else 's'} acknowledged{empty}", err=True)
 
 
-def _infer_types(reader: InputReader, files: ExitStack, tell: Callable[[str], None], *, asks: bool) -> None:
-    """Choose and report the columns' types. With ``asks``, ask before numbers are written as strings."""
+def _infer_types(
+    reader: InputReader, files: ExitStack, tell: Callable[[str], None], *, is_confirmed: bool
+) -> None:
+    """Choose and report the columns' types. Raise BadLine if one is in doubt, unless ``is_confirmed``."""
     types = reader.infer_types(files)
+    if types.doubts and not is_confirmed:
+        raise BadLine(
+            f"nothing was written, because {'; '.join(types.doubts)}",
+            hint="save numbers in the form 1234.5, or pass --yes to write the columns as described",
+        )
     tell(f"columns: {types}")
-    if types.spoiled and asks:
-        columns = ", ".join(map(repr, types.spoiled))
-        ask_at_terminal(f"Write {columns} as strings, which aggregates such as sum will reject?")
 
 
 def parse_header(text: str) -> tuple[str, bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import tempfile
@@ -18,7 +19,7 @@ from raftlog.cli.csv_rows import Rows
 from raftlog.cli.csv_types import ColumnTypes
 from raftlog.cli.format import unescape
 from raftlog.cli.json_records import json_records
-from raftlog.cli.json_values import JsonLines, warn_if_json_input
+from raftlog.cli.json_values import JsonLines, reject_json_input
 from raftlog.cli.lines import ByteLines, Line, TextLines, split_lines
 from raftlog.cli.session import say
 from raftlog.cli.time_column import TimeColumn
@@ -44,6 +45,7 @@ class InputFormat:
     header_line: int | None
     spaces: Literal["keep", "trim"] | None
     typed: bool
+    is_confirmed: bool
 
     def __post_init__(self) -> None:
         self._check_keys_and_format()
@@ -109,9 +111,15 @@ class InputReader:
         self._stream = copy
         copy.seek(0)
 
-        rows = self._rows(lambda message: None).untimed()
-        cells_by_line = ((row.number, msgspec.json.decode(row.record.value or b"")) for row in rows)
-        self._types = ColumnTypes(cells_by_line, say)
+        reader = self._rows(lambda message: None)
+        assert isinstance(reader, Rows), "--typed requires --csv"
+        rows = reader.untimed()
+        first_rows = list(itertools.islice(rows, 1))  # Reading one row finds the separator.
+        cells_by_line = (
+            (row.number, msgspec.json.decode(row.record.value or b""))
+            for row in itertools.chain(first_rows, rows)
+        )
+        self._types = ColumnTypes(cells_by_line, say, reader.separator or ",")
         copy.seek(0)
         return self._types
 
@@ -131,13 +139,16 @@ class InputReader:
             text = self._source = TextLines(self._stream)
             return json_records(text)
         lines = self._source = ByteLines(self._stream)
-        return warn_if_json_input(split_lines(lines, self._separator), self._format.key, say)
+        records = split_lines(lines, self._separator)
+        return records if self._format.is_confirmed else reject_json_input(records, self._format.key)
 
     def _rows(self, warn: Callable[[str], None]) -> Rows | JsonLines:
         given = self._format
         lines = TextLines(self._stream)
         if given.jsonl:
-            return JsonLines(lines, key=given.key, time=given.time, warn=warn, times=self._times)
+            return JsonLines(
+                lines, key=given.key, time=given.time, is_confirmed=given.is_confirmed, times=self._times
+            )
         return Rows(
             lines,
             separator=SEPARATORS.get(given.separator_name or ""),

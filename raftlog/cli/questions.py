@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 
 import typer
@@ -29,21 +28,3 @@ def ask(question: str) -> None:
     raise RaftlogError(
         "this command needs a confirmation, but has no terminal to ask on", hint="pass --yes to proceed"
     )
-
-
-def ask_at_terminal(question: str) -> None:
-    """Ask like :func:`ask`, for a command whose standard input holds data. Return at once if the command is
-    not running in the foreground of a terminal.
-
-    Raises:
-        typer.Abort: The user has declined, or has pressed Ctrl-C.
-    """
-    try:
-        if os.tcgetpgrp(sys.stderr.fileno()) != os.getpgrp():
-            return  # A background job would be suspended when it reads from the terminal.
-    except OSError:
-        return
-    typer.echo(f"{question} [y/N]: ", nl=False, err=True)
-    with open("/dev/tty", "rb") as terminal:
-        if terminal.readline().strip().lower() not in (b"y", b"yes"):
-            raise typer.Abort

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from raftlog.errors import ConfigError
+from raftlog.util.units import LIKELY_MS_MIN
 
 TIMES_HELP: Final = (
     "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "
@@ -37,3 +38,11 @@ def check_number(text: str, option: str) -> None:
     """
     if re.search(r"\d{19}", text):
         raise ConfigError(f"{option} {text!r} is too large for an offset or a time")
+
+
+def as_written(text: str, ms: int) -> int | datetime:
+    """Return a parsed time for a reset or a deletion. Those calls reject a small number as a likely offset,
+    so an early time that the user has written as a date becomes a datetime.
+    """
+    is_early_date = not text.startswith("@") and 0 < ms < LIKELY_MS_MIN
+    return datetime.fromtimestamp(ms / 1000, UTC) if is_early_date else ms

@@ -31,7 +31,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
 from raftlog.cli.tables import Table
-from raftlog.cli.times import POINT_HELP, TIMES_HELP, check_number, say_time
+from raftlog.cli.times import POINT_HELP, TIMES_HELP, as_written, check_number, say_time
 from raftlog.errors import ConfigError
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_size, format_setting
@@ -375,7 +375,7 @@ def _parse_before(text: str, topic: str, partitions: list[int] | None) -> Before
         raise ConfigError(
             f"--before must be latest, an offset or a time, got {text!r}", hint=f"a time is {TIMES_HELP}"
         )
-    return moment
+    return as_written(text, moment)
 
 
 @app.command()

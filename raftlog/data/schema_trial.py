@@ -54,7 +54,9 @@ def try_schema(log: Log, spans: Sequence[Span], isolation: Isolation, typed: Typ
     # A few records that do not fit say nothing about the schema, so they do not stop the group.
     if first_error is None or tried_count <= _FEW_RECORDS:
         return False
-    reset = shell_command("raftlog groups reset", group, first_error.topic, to="latest", cluster=log.name)
+    reset = shell_command(
+        "raftlog groups reset", group, first_error.topic, to="latest", create=True, cluster=log.name
+    )
     raise DeserializationError(
         f"group {group!r} has stopped, because its schema fits none of {tried_count} records: "
         f"{first_error.message}",

@@ -15,11 +15,13 @@ from kio.schema.errors import ErrorCode
 
 from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.metadata_service import TOPIC_PARTITIONS_MAX, check_topic
+from raftlog.config import is_compacted
 from raftlog.errors import (
     ConfigError,
     PermissionDenied,
     ProtocolError,
     RaftlogError,
+    RequestTimeout,
     TopicExists,
     UnknownTopic,
 )
@@ -30,9 +32,18 @@ from raftlog.kafka.partitions import find_replica, find_topic_id, partition_erro
 from raftlog.kafka.permissions import creation_denial, name_of, topic_denial, topic_denials
 from raftlog.kafka.session import Session
 from raftlog.kafka.settings import new_topic_config_rows
-from raftlog.net.rpc import CreateTopicRequest, DeleteTopicRequest
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    CreateTopicRequest,
+    DeleteTopicRequest,
+    ListOffsetsRequest,
+    OffsetQuery,
+)
 from raftlog.net.rpc_cluster import AlterTopicRequest, DeleteRecordsRequest
 from raftlog.security.acls import Operation, Resource
+from raftlog.state.image import Topic
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 _DEFAULT: Final = -1
 _AUTO_REPLICATION: Final = 0
@@ -220,8 +231,8 @@ class _TopicByName:
 
 async def create_partitions(session: Session, request: Any) -> Any:
     """Add partitions to topics. As in Kafka, no confirmation is needed even though keys may move to other
-    partitions. Compacted topics can grow too: Kafka Streams and Kafka Connect manage their own topics, and
-    the request has no field with which a client could insist.
+    partitions. A compacted topic with records is rejected, as in raftlog's own client, because its old values
+    and deleted keys would reappear.
     """
     time_left = _countdown(request)
 
@@ -247,6 +258,22 @@ async def create_partitions(session: Session, request: Any) -> Any:
             if problem:
                 return _refusal(ErrorCode.invalid_replica_assignment, problem)
 
+        if is_compacted(topic.config) and await _has_records(session, topic, time_left()):
+            insist = shell_command(
+                "raftlog topics alter",
+                topic.name,
+                partitions=wanted.count,
+                allow_key_reorder=True,
+                force=True,
+                cluster=UNKNOWN_CLUSTER,
+            )
+            return _refusal(
+                ErrorCode.policy_violation,
+                f"cannot add partitions to topic {topic.name!r}: it is compacted, and most keys would move "
+                "away from their records, so old values and deleted keys would reappear. Copy the records by "
+                f"key to a new topic with more partitions, or add them anyway with {insist}",
+            )
+
         if not request.validate_only:
             change = AlterTopicRequest(
                 wanted.name, partitions=wanted.count, allow_key_reorder=True, assignment=assignment
@@ -257,6 +284,22 @@ async def create_partitions(session: Session, request: Any) -> Any:
 
     rows = await serve_each(request.topics, lambda topic: {"name": topic.name}, add)
     return response_to(request, results=rows)
+
+
+async def _has_records(session: Session, topic: Topic, timeout: float) -> bool:
+    """Ask the leaders whether any partition of a topic has records."""
+    for index in range(len(topic.partitions)):
+        queries = [OffsetQuery(topic.topic_id, index, where) for where in (OFFSET_EARLIEST, OFFSET_LATEST)]
+        response = await session.router.send_to_leader(
+            (topic.topic_id, index), ListOffsetsRequest(queries), retry_for_s=timeout
+        )
+        start, end = response.answers
+        error = start.error or end.error
+        if error is not None:
+            raise RequestTimeout(f"cannot check whether {topic.name}[{index}] has records: {error.message}")
+        if start.offset != end.offset:
+            return True
+    return False
 
 
 # -- records -------------------------------------------------------------------------------------------------

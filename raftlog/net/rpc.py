@@ -354,6 +354,8 @@ class TopicRow(Struct, frozen=True):
     is_restoring: bool = False
     restored_from: bytes = b""
     """If the topic is a restored copy, the id of the original."""
+    created_version: int = 0
+    """The first version of the metadata that has the topic, or 0 if that is unknown."""
 
 
 class MetadataResponse(Struct, frozen=True):

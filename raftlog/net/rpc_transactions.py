@@ -70,6 +70,10 @@ class InitTransactionsRequest(Request[ProducerIdentity], frozen=True):
 class OpenOnceResponse(Struct, frozen=True):
     identity: tuple[int, int] | None
     """The producer id and epoch of the new attempt, or None if the id has committed before."""
+    topics_version: int = 0
+    """If the id has committed, a version of the metadata in which all topics of its records exist. The value
+    is 0 if that is unknown.
+    """
 
 
 class OpenOnceRequest(Request[OpenOnceResponse], frozen=True):

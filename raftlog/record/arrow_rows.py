@@ -9,10 +9,9 @@ Importing this module imports numpy and pyarrow (the extra ``raftlog[data]``).
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Sequence
-from functools import cache, lru_cache
+from functools import lru_cache
 from typing import Any, Final
 
 from raftlog.errors import InvalidRecord
@@ -383,21 +382,17 @@ def _numpy_to_column(given: Any, what: str) -> pa.LargeBinaryArray:
     if given.dtype.kind == "S" and given.ndim == 1:
         return pa.array(given.tolist(), BINARY_TYPE)
     if what == "key" and given.dtype.kind in "iu" and given.ndim == 1:
-        _warn_of_binary_keys()
+        raise InvalidRecord(
+            "a numpy array of integers cannot be used as keys, because their binary bytes would differ from "
+            "the decimal text of key=7",
+            hint=f"pass keys.tolist() for the text, or keys.view('V{given.itemsize}') for the binary bytes",
+        )
 
     rows = np.ascontiguousarray(given)
     count = len(rows)
     width = rows.nbytes // count if count else 0
     bounds = np.arange(count + 1, dtype=np.int64) * width
     return pa.Array.from_buffers(BINARY_TYPE, count, [None, pa.py_buffer(bounds), pa.py_buffer(rows)])
-
-
-@cache  # once in each process
-def _warn_of_binary_keys() -> None:
-    logging.getLogger("raftlog.client").warning(
-        "the integers in a numpy array of keys are written as their binary bytes, so they differ from the "
-        "decimal text of key=7. Pass keys.tolist() for the text, or keys.view('V8') to keep 8-byte keys"
-    )
 
 
 def _offsets(array: pa.LargeBinaryArray) -> Integers:

@@ -20,7 +20,7 @@ from raftlog.client.admin.groups import ResetTo
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
-from raftlog.client.consumer.offsets import Offset, PartitionName, to_ms
+from raftlog.client.consumer.offsets import Offset, PartitionName, to_certain_ms
 from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.errors import ConfigError, TopicExists, UnknownTopic
 from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
@@ -315,5 +315,5 @@ class EmptyRewind(Rewind):
 def _format_destination(to: ResetTo | Literal["current"]) -> str:
     """Return the value of ``--to`` that repeats a rewind."""
     if isinstance(to, int | datetime):
-        return datetime.fromtimestamp(to_ms(to) / 1000, UTC).isoformat()
+        return datetime.fromtimestamp(to_certain_ms(to) / 1000, UTC).isoformat()
     return str(to)

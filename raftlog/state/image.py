@@ -114,6 +114,8 @@ class Topic(msgspec.Struct, frozen=True, array_like=True):
     The automatic factor is three, or the number of brokers if there are fewer. With the automatic factor, a
     partition's existing replicas are never reduced.
     """
+    created_version: int = 0
+    """The index of the metadata entry that created the topic. It may be 0 if a release before 2.0 did."""
 
     def with_partition(self, index: int, partition: Partition) -> Topic:
         """Return a copy of the topic with one partition replaced."""

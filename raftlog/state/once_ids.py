@@ -10,17 +10,22 @@ therefore not stored as a ``Transaction``, but as a digest of its name, in one o
   as they are, so saving and restoring them takes no step for each id.
 
 Neither form burdens Python's garbage collector.
+
+The table also has a short history of the metadata versions at which ids were committed. A topic with a later
+version cannot have received an id's records. This takes one entry for each version, instead of space in
+every id.
 """
 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from hashlib import blake2b
 from itertools import islice
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from raftlog.state.command import UnknownSnapshot
@@ -52,7 +57,7 @@ class OnceCommit(NamedTuple):
 class CommittedOnceIds:
     """A table of committed ids, ordered by the time of their commit."""
 
-    __slots__ = ("_buckets", "_commits", "_packed_count")
+    __slots__ = ("_buckets", "_commits", "_packed_count", "topics_versions")
 
     def __init__(self) -> None:
         self._commits: dict[bytes, bytes] = {}
@@ -62,6 +67,10 @@ class CommittedOnceIds:
         back. Buckets are immutable, so that copies of the table can share them.
         """
         self._packed_count = 0
+        self.topics_versions: list[tuple[int, int]] = []
+        """Ascending pairs of a log time and a metadata version. All topics of the ids that were committed
+        from that time on, up to the next pair, exist in that version.
+        """
 
     def __len__(self) -> int:
         return len(self._commits) + self._packed_count
@@ -69,7 +78,8 @@ class CommittedOnceIds:
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, CommittedOnceIds):
             return False
-        return self._commits == other._commits and self._buckets == other._buckets
+        has_same_ids = self._commits == other._commits and self._buckets == other._buckets
+        return has_same_ids and self.topics_versions == other.topics_versions
 
     def find(self, transactional_id: str) -> OnceCommit | None:
         """Return the commit of a transactional id, or None if the table does not have the id."""
@@ -87,6 +97,11 @@ class CommittedOnceIds:
                 return OnceCommit(_time_at(bucket, position - _TIME_BYTES))
         return None
 
+    def topics_version_at(self, time_ms: int) -> int:
+        """Return a metadata version with all topics of an id that was committed at this time, or 0."""
+        count = bisect_right(self.topics_versions, time_ms, key=itemgetter(0))
+        return self.topics_versions[count - 1][1] if count else 0
+
     def commits(self) -> Iterator[OnceCommit]:
         """Yield the commits of the recent ids, oldest first."""
         return map(OnceCommit._make, map(_COMMIT.unpack, self._commits.values()))
@@ -98,9 +113,11 @@ class CommittedOnceIds:
             return _time_at(min(self._buckets.values()), 0)
         return next((commit.time_ms for commit in self.commits()), None)
 
-    def add(self, transactional_id: str, commit: OnceCommit) -> None:
-        """Add an id that the table does not have yet."""
+    def add(self, transactional_id: str, commit: OnceCommit, topics_version: int = 0) -> None:
+        """Add an id that the table does not have yet. Its topics exist in metadata of ``topics_version``."""
         self._commits[_digest(transactional_id)] = _COMMIT.pack(*commit)
+        if topics_version > self.topics_version_at(commit.time_ms):
+            self.topics_versions.append((commit.time_ms, topics_version))
 
     def pack(self, count: int) -> None:
         """Pack this many of the recent ids, beginning with the oldest."""
@@ -117,6 +134,9 @@ class CommittedOnceIds:
         """Remove the ids that were committed before this log time."""
         self._expire_packed(before_ms)
         self._expire_recent(before_ms)
+        # The last pair up to that time also covers later ids.
+        count = bisect_right(self.topics_versions, before_ms, key=itemgetter(0))
+        del self.topics_versions[: max(count - 1, 0) if self else None]
 
     def _expire_packed(self, before_ms: int) -> None:
         with_expired = [number for number, bucket in self._buckets.items() if _time_at(bucket, 0) < before_ms]
@@ -145,6 +165,7 @@ class CommittedOnceIds:
         copied._commits = self._commits.copy()
         copied._buckets = self._buckets.copy()
         copied._packed_count = self._packed_count
+        copied.topics_versions = self.topics_versions.copy()
         return copied
 
     def encode(self) -> tuple[bytes, bytes, Mapping[int, bytes]]:
@@ -152,7 +173,13 @@ class CommittedOnceIds:
         return b"".join(self._commits), b"".join(self._commits.values()), self._buckets
 
     @classmethod
-    def decode(cls, digests: bytes, commits: bytes, buckets: Mapping[int, bytes]) -> CommittedOnceIds:
+    def decode(
+        cls,
+        digests: bytes,
+        commits: bytes,
+        buckets: Mapping[int, bytes],
+        topics_versions: Iterable[tuple[int, int]] = (),
+    ) -> CommittedOnceIds:
         """Restore the table that :meth:`encode` returned.
 
         Raises:
@@ -174,6 +201,7 @@ class CommittedOnceIds:
                 )
 
         table = cls()
+        table.topics_versions = list(topics_versions)
         table._buckets = dict(buckets)
         table._packed_count = sum(map(len, buckets.values())) // _PACKED_BYTES
         table._commits = dict(zip(_split(digests, _DIGEST_BYTES), _split(commits, _COMMIT.size), strict=True))

@@ -275,6 +275,7 @@ class _Snapshot(SnapshotStruct, frozen=True):
     once_digests: bytes = b""
     once_commits: bytes = b""
     once_buckets: dict[int, bytes] = msgspec.field(default_factory=dict)
+    once_topics_versions: tuple[tuple[int, int], ...] = ()
 
 
 def _is_valid_successor(old: Transaction, new: Transaction) -> bool:
@@ -351,6 +352,13 @@ class TransactionsState:
         if transactional_id in self.once_attempts:
             return self.transactions[transactional_id].phase is Phase.PREPARE_COMMIT
         return self.committed_once.find(transactional_id) is not None
+
+    def once_topics_version(self, transactional_id: str) -> int:
+        """Return a metadata version with all topics that a committed id has written to, or 0 if unknown."""
+        if transactional_id in self.once_attempts:
+            return self.transactions[transactional_id].topics_version
+        commit = self.committed_once.find(transactional_id)
+        return 0 if commit is None else self.committed_once.topics_version_at(commit.time_ms)
 
     @property
     def once_id_count(self) -> int:
@@ -468,7 +476,7 @@ class TransactionsState:
         ended = closed.ended
         if ended is not None:
             if ended.commit:
-                self.committed_once.add(name, OnceCommit(now_ms, *ended.identity))
+                self.committed_once.add(name, OnceCommit(now_ms, *ended.identity), closed.topics_version)
             ended = msgspec.structs.replace(ended, partitions=(), groups=())
         return msgspec.structs.replace(closed, phase=Phase.DEAD, ended=ended)
 
@@ -518,6 +526,7 @@ class TransactionsState:
             once_digests=digests,
             once_commits=commits,
             once_buckets=dict(buckets),
+            once_topics_versions=tuple(self.committed_once.topics_versions),
         )
         return msgspec.msgpack.encode(snapshot)
 
@@ -533,7 +542,7 @@ class TransactionsState:
         restored.applied_index = state.applied_index
         restored.once_attempts = dict.fromkeys(state.attempts)
         restored.committed_once = CommittedOnceIds.decode(
-            state.once_digests, state.once_commits, state.once_buckets
+            state.once_digests, state.once_commits, state.once_buckets, state.once_topics_versions
         )
         # ``transactions`` must be ordered by last use, because the search for expired ids relies on that
         # order. Sort the entries here, because the snapshots of earlier releases store them in order of

@@ -7,18 +7,14 @@ libraries. A value that JSON cannot represent raises an error that names its fie
 
 from __future__ import annotations
 
-import logging
 import re
 from collections.abc import Callable, Iterable
 from datetime import datetime
-from functools import cache
 from math import isfinite
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import msgspec
-
-log = logging.getLogger("raftlog.client")
 
 FRAME_TO_ROWS: Final = "frame.astype(object).where(frame.notna(), None).to_dict('records')"
 """Converts a DataFrame to dicts, with None instead of NaN for missing values."""
@@ -34,7 +30,8 @@ _CHECKED_VALUES: Final = 100
 """
 _MASKED_SECRET: Final = b'"**********"'
 _checks_left: Final[WeakKeyDictionary[type, int]] = WeakKeyDictionary()
-"""How many more values of each model to check, or -1 once the model has had its warning."""
+"""How many more values of each model to check."""
+_MAY_HOLD_BYTES: Final = frozenset({bytes, bytearray, memoryview, dict, list, tuple, set, frozenset})
 
 
 def is_model(value: object) -> bool:
@@ -117,29 +114,37 @@ def _from_numpy_time(value: Any) -> Any:
 _encode_plain: Final = msgspec.json.Encoder(enc_hook=to_plain).encode
 
 
-def encode(value: Any) -> bytes:
+def encode(value: Any, *, is_typed: bool = False) -> bytes:
     """Encode a value as JSON.
 
+    Args:
+        is_typed: Whether the reader knows the value's type, and therefore decodes its bytes from Base64.
+
     Raises:
-        TypeError: a part of the value has a type that JSON cannot represent.
-        ValueError: the value contains NaN, infinity or invalid text.
+        TypeError: a part of the value has a type that JSON cannot represent. That includes bytes, except in
+            the fields of a dataclass, a struct or a model.
+        ValueError: the value contains NaN, infinity, invalid text, or a secret that pydantic would mask.
     """
     # ``parts`` gets what is inspected before encoding: a dict's values, a list's first item, or the value
     # itself.
     if type(value) is dict:
         parts = [*value.values()]  # Another thread could add a key while the loop below runs.
+        may_hold_bytes = False
+        for first_key in value:  # A dict that comes from a table has bytes as all its keys.
+            may_hold_bytes = type(first_key) is bytes
+            break
     elif is_model(value):
         return encode_model(type(value), value)
     else:
         parts = value[:1] if type(value) is list else [value]
+        may_hold_bytes = type(value) in _MAY_HOLD_BYTES or isinstance(value, dict)
 
     none_count = 0
-    # Look only where bytes usually end up by mistake, because a full search would take longer than encoding.
     for part in parts:
         if part is None:
             none_count += 1
-        elif type(part) is bytes:
-            _warn_of_base64()
+        elif type(part) in _MAY_HOLD_BYTES:
+            may_hold_bytes = True
 
     try:
         data = _encode_plain(value)
@@ -148,7 +153,31 @@ def encode(value: Any) -> bytes:
             _check_finite(value, to_plain)
     except (TypeError, ValueError) as error:
         raise _error_with_field_path(error, value, encode_finite) from error
+
+    # This search comes last, because the encoder has then ruled out a value that contains itself.
+    if may_hold_bytes and not is_typed:
+        try:
+            _check_no_bytes(value)
+        except TypeError as error:
+            raise _error_with_field_path(error, value, _check_no_bytes) from None
     return data
+
+
+def _check_no_bytes(value: Any) -> None:
+    """Raise TypeError if a value has bytes outside typed fields, which a reader would get as Base64 text."""
+    if isinstance(value, dict):
+        parts = [*value.values(), *value]
+    elif isinstance(value, (list, tuple, set, frozenset)):
+        parts = [*value]
+    elif isinstance(value, (bytes, bytearray, memoryview)):
+        raise TypeError(f"JSON cannot represent bytes: decode those that hold text; {BYTES_ADVICE}")
+    else:
+        return
+
+    if not _MAY_HOLD_BYTES.isdisjoint(map(type, parts)):
+        for part in parts:
+            if type(part) in _MAY_HOLD_BYTES:
+                _check_no_bytes(part)
 
 
 def encode_finite(value: Any, convert: Callable[[Any], Any] = to_plain) -> bytes:
@@ -215,18 +244,15 @@ def _parts_of(value: Any) -> Iterable[tuple[Any, Any]]:
     return [(name, getattr(value, name, None)) for name in names]
 
 
-@cache  # once in each process
-def _warn_of_base64() -> None:
-    log.warning(
-        "JSON cannot represent bytes, so they are written as a Base64 string, which readers do not decode by "
-        "themselves. Decode bytes that hold text, such as a record's key. To get binary data such as an "
-        "image back, declare its field as pydantic.Base64Bytes, or send the bytes as the whole value, "
-        "without a serializer"
-    )
+def encode_model(model: Any, value: Any, *, is_read_back: bool = False) -> bytes:
+    """Encode an instance of a pydantic model.
 
+    Args:
+        is_read_back: Whether readers use ``model`` too, which must then accept the JSON as it is.
 
-def encode_model(model: Any, value: Any) -> bytes:
-    """Encode an instance of a pydantic model, and warn if ``model`` would not read it back as it is."""
+    Raises:
+        ValueError: The JSON would lack a secret or a number, or ``model`` would not read it back.
+    """
     try:
         data: bytes = value.model_dump_json().encode()
     except ValueError as error:
@@ -245,25 +271,33 @@ def encode_model(model: Any, value: Any) -> bytes:
         except ValueError as error:
             raise _error_with_field_path(error, dumped, _check_dumped) from error
 
-    # Reading values back is slow, so only the first ones of each model are checked. Later ones are checked
-    # only if they contain a masked secret. -1 means that the model has had its warning.
-    checks_left = _checks_left.get(model, _CHECKED_VALUES)
-    if checks_left > 0 or (checks_left == 0 and _MASKED_SECRET in data):
-        _warn_if_round_trip_fails(model, value, data, checks_left)
+    if data.find(_MASKED_SECRET) >= 0:
+        dumped = value.model_dump()
+        try:
+            _check_no_secret(dumped)
+        except ValueError as error:
+            raise _error_with_field_path(error, dumped, _check_no_secret) from error
+
+    # Reading values back is slow, so only the first ones of each model are checked.
+    if is_read_back and (checks_left := _checks_left.get(model, _CHECKED_VALUES)):
+        if problem := _round_trip_problem(model, value, data):
+            raise ValueError(
+                f"a value of the pydantic model {model.__name__} cannot be read back as it was written: "
+                f"{problem}. Make model_dump_json() write what the model accepts, for example with a "
+                "field_serializer"
+            )
+        _checks_left[model] = checks_left - 1
     return data
 
 
-def _warn_if_round_trip_fails(model: Any, value: Any, data: bytes, checks_left: int) -> None:
-    """Log a warning if ``model`` does not read ``data`` back as ``value``, and use up one of its checks."""
-    problem = _round_trip_problem(model, value, data)
-    _checks_left[model] = -1 if problem else max(checks_left - 1, 0)
-    if problem:
-        log.warning(
-            "a value of the pydantic model %s cannot be read back as it was written: %s. Make "
-            "model_dump_json() write what the model accepts, for example with a field_serializer",
-            model.__name__,
-            problem,
+def _check_no_secret(dumped: Any) -> None:
+    if hasattr(dumped, "get_secret_value") and dumped.get_secret_value():
+        raise ValueError(
+            "pydantic writes a secret as asterisks: to store it, return get_secret_value() from a "
+            "field_serializer; to leave it out, declare the field with Field(exclude=True)"
         )
+    for _, part in _parts_of(dumped):
+        _check_no_secret(part)
 
 
 def _check_dumped(dumped: Any) -> None:
@@ -291,8 +325,17 @@ def _round_trip_problem(model: Any, value: Any, data: bytes) -> str:
         read = model.model_validate_json(data, by_name=True)
     except Exception as error:  # noqa: BLE001  validators are user code, and may raise anything
         return f"reading fails with {error}"
+
+    # Compare the JSON forms, because a field of type Any gets a tuple back as a list, and a time as a string.
+    # An excluded field has no JSON form.
     try:
-        changed = [name for name in model.model_fields if getattr(read, name) != getattr(value, name)]
+        written = value.model_dump(mode="json")
+        again = read.model_dump(mode="json")
+        changed = [
+            name
+            for name in model.model_fields
+            if getattr(read, name) != getattr(value, name) and again.get(name) != written.get(name)
+        ]
     except Exception:  # noqa: BLE001  some values, such as numpy arrays, cannot be compared
         return ""
     return f"these fields change: {', '.join(changed)}" if changed else ""

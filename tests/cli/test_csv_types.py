@@ -1,16 +1,10 @@
 """Tests for ``raftlog produce --csv --typed``, and for ``--timestamp``."""
 
 import json
-import os
-import pty
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from raftlog.cli.csv_types import ColumnTypes
-from raftlog.testing import LocalCluster
 
 
 @pytest.mark.parametrize(
@@ -26,12 +20,11 @@ from raftlog.testing import LocalCluster
         (["10001", "00501"], None, ""),
         (["7", "1234567890123456789", "+49228"], None, ""),
         (["12e3", "1_000", "\u0663", "inf", "1e+999"], None, ""),
-        (["999", "1,234"], None, "line 3 has '1,234'"),
         (["1,5"], None, "written as strings"),
         (["$5.00", "12%"], None, "written as strings"),
-        (["1", "true"], None, "written as strings"),
+        (["15.03.2024", "10.0.0.1"], None, "written as strings"),
         (["DE", "NA"], None, "stays a string"),
-        (["999", "1.234"], [999.0, 1.234], "read as a decimal point"),
+        (["999", "1.234"], [999.0, 1.234], ""),
     ],
 )
 def test_a_column_has_one_type(cells, values, warning):
@@ -39,64 +32,43 @@ def test_a_column_has_one_type(cells, values, warning):
     types = ColumnTypes(enumerate(rows, 2), warnings.append)
     assert repr([types.convert(row)["x"] for row in rows]) == repr(values or cells)
     assert [warning in each for each in warnings] == [True] * bool(warning)
+    assert types.doubts == []
 
 
 @pytest.mark.parametrize(
-    ("cells", "is_spoiled"),
+    ("cells", "separator", "values", "doubt"),
     [
-        (["2.5", "#DIV/0!", "3", "NA"], True),
-        (["1,250.75", "12,50"], True),
-        (["High Street", "12", "Low Road"], False),
-        (["10001", "10002", "00501"], False),
-        (["1", "2.5"], False),
+        (["2.5", "#DIV/0!", "3", "NA"], ",", None, "line 3 has '#DIV/0!'"),
+        (["999", "1,234"], ",", None, "line 3 has '1,234'"),
+        (["1", "2", "true"], ",", None, "line 4 has 'true'"),
+        (["High Street", "12", "Low Road"], ",", None, ""),
+        (["12,5", "-7", "1.234,50", "1.234", "2,125", "7.0"], ";", [12.5, -7, 1234.5, 1234, 2.125, 7], ""),
+        (["12,5", "3,5", "1.5"], ";", None, "line 4 has '1.5'"),
+        (["12,5", "3,5", "k.A."], ";", None, "line 4 has 'k.A.'"),
+        (["999", "1.234"], ";", [999, 1.234], "whose dot would be read as a decimal point"),
+        (["999", "1,234"], ";", [999, 1.234], "whose comma would be read as a decimal mark"),
+        (["2.5", "1.234"], ";", [2.5, 1.234], ""),
     ],
 )
-def test_a_column_is_spoiled_if_most_of_its_strings_are_numbers(cells, is_spoiled):
-    types = ColumnTypes(enumerate([{"x": each} for each in cells], 2), lambda message: None)
-    assert types.spoiled == ["x"] * is_spoiled
+def test_a_column_of_numbers_is_in_doubt_if_it_may_be_written_wrongly(cells, separator, values, doubt):
+    rows = [{"x": each} for each in cells]
+    types = ColumnTypes(enumerate(rows, 2), lambda message: None, separator)
+    assert [types.convert(row)["x"] for row in rows] == (values or cells)
+    assert [doubt in each for each in types.doubts] == [True] * bool(doubt)
 
 
-@pytest.fixture(scope="module")
-def secured():
-    """A cluster with a login, which the command needs when it connects by address."""
-    with LocalCluster(users={"ann": "a-test-password"}, super_users="ann") as cluster:
-        yield cluster
+def test_an_odd_cell_is_an_error_before_the_first_record(run, cluster):
+    def amounts():
+        with cluster.log.consumer("odd") as consumer:
+            return [record.json()["amount"] for record in consumer.records(until="end")]
 
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("options", "answer", "written"),
-    [([], b"\n", 0), ([], b"y\n", 3), (["--yes"], b"", 3), (["--key", "no"], b"", 0)],
-)
-def test_a_terminal_is_asked_before_numbers_are_written_as_strings(
-    secured, tmp_path, options, answer, written
-):
-    secured.log.create_topic(topic := tmp_path.name, partitions=1)
-    (path := tmp_path / "day.csv").write_text("shop,amount\na,2.5\na,#DIV/0!\na,4\n")
-    ours, theirs = pty.openpty()
-    os.write(ours, answer)
-    # A process without a controlling terminal acquires the first one that it opens.
-    script = f'exec "$@" 2<> {os.ttyname(theirs)}'
-    command = [Path(sys.executable).with_name("raftlog"), "produce", topic, "--csv", "--typed", *options]
-    login = {"RAFTLOG_SERVERS": secured.servers, "RAFTLOG_USER": "ann", "RAFTLOG_PASSWORD": "a-test-password"}
-    with path.open() as file:
-        environment = os.environ | login
-        done = subprocess.run(
-            ["sh", "-c", script, "sh", *command],
-            stdin=file,
-            env=environment,
-            start_new_session=True,
-            check=False,
-        )
-    shown = os.read(ours, 10_000).decode()
-    os.close(ours)
-    os.close(theirs)
-    assert (done.returncode == 0) == bool(written), shown
-    assert "Traceback" not in shown
-    assert ("'no'" in shown) == ("--key" in options)
-    assert ("line 3 has '#DIV/0!'" in shown) == ("--key" not in options)
-    assert ("Write 'amount' as strings" in shown) == bool(answer)
-    assert secured.log.describe_topic(topic).partitions[0].end_offset == written
+    cluster.log.create_topic("odd")
+    text = "shop;amount\na;12,5\na;4\na;#DIV/0!\n"
+    refused = run("produce", "odd", "--csv", "--typed", input=text)
+    assert (refused.exit_code, "line 4 has '#DIV/0!'" in refused.stderr, amounts()) == (1, True, [])
+    run("produce", "odd", "--csv", "--typed", input=text.replace("#DIV/0!", "1,5"))
+    run("produce", "odd", "--csv", "--typed", "--yes", input=text)
+    assert amounts() == [12.5, 4, 1.5, "12,5", "4", "#DIV/0!"]
 
 
 def test_a_spreadsheet_becomes_a_lookup_table(run, cluster):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
@@ -13,11 +15,11 @@ from raftlog import serde
 from raftlog.api import connect
 from raftlog.cli import groups
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.errors import ConfigError, InvalidRecord, NotRunning, UnknownGroup, UnknownTopic
+from raftlog.errors import ConfigError, InvalidRecord, NotRunning, TopicExists, UnknownGroup, UnknownTopic
 
 
 @pytest.mark.slow
-def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
+def test_resetting_a_mistyped_group_fails(run, cluster, monkeypatch):
     log = cluster.log
     log.create_topic("bills")
     assert run("groups", "reset", "billing", "bills", "--to", "latest", "--create").stderr == ""
@@ -28,13 +30,66 @@ def test_resetting_a_mistyped_group_warns(run, cluster, monkeypatch, caplog):
     with monkeypatch.context() as patch:
         patch.setattr(groups, "is_at_terminal", lambda: True)
         assert run(*mistyped, input="\n").exit_code == 1
-    with pytest.raises(UnknownGroup):
-        log.reset_offsets("biling", "bills", "earliest", create=False)
-    assert log.groups() == ["billing"]
-    assert "warning: there is no group 'biling'" in run(*mistyped).stderr
-    log.reset_offsets("mail", "bills", "earliest")
-    assert "there is no group 'mail' (creating it" in caplog.text
-    assert log.groups() == ["biling", "billing", "mail"]
+    with pytest.raises(UnknownGroup, match="pass create=True"):
+        log.reset_offsets("biling", "bills", "earliest")
+    refused = run(*mistyped)
+    assert (refused.exit_code, "pass --create" in refused.stderr, log.groups()) == (1, True, ["billing"])
+    log.reset_offsets("mail", "bills", "earliest", create=True)
+    assert log.groups() == ["billing", "mail"]
+
+
+@pytest.mark.parametrize("number", [990, 1_700_000_000, 1_700_000_000_000_000])
+def test_an_offset_or_another_unit_is_not_the_time_of_a_reset_or_a_deletion(run, cluster, number):
+    log, topic = cluster.log, f"early-{number}"
+    log.create_topic(topic)
+    with log.producer() as producer:
+        for timestamp_ms in (500, 1500):
+            producer.send(topic, b"", timestamp_ms=timestamp_ms)
+    log.commit_offsets(topic, {(topic, 0): 2})
+
+    for call in (partial(log.reset_offsets, topic), log.delete_records):
+        with pytest.raises(ConfigError, match=f"{number} looks like"):
+            call(topic, number)
+    assert run("groups", "reset", topic, topic, "--to", f"@{number}").exit_code != 0
+    assert log.describe_group(topic).offsets[0].committed == 2
+
+    assert run("groups", "reset", topic, topic, "--to", "1970-01-01T00:00:01Z").exit_code == 0
+    assert log.describe_group(topic).offsets[0].committed == 1
+    assert log.delete_records(topic, datetime.fromtimestamp(1, UTC)) == {(topic, 0): 1}
+    log.delete_group(topic)
+
+
+def test_an_existing_topic_with_another_cleanup_policy_is_an_error(run, cluster):
+    create = partial(cluster.log.create_topic, "policy", exist_ok=True)
+    create(config={"retention_ms": "1h"})
+    create(config={"cleanup_policy": "delete"})
+    with pytest.raises(TopicExists, match="cleanup_policy='delete', not 'compact'") as raised:
+        create(config={"cleanup.policy": "compact"})
+
+    assert "raftlog topics alter policy --config cleanup_policy=compact" in raised.value.hint
+    assert run("topics", "alter", "policy", "--config", "cleanup_policy=compact").exit_code == 0
+    create(config={"cleanup_policy": "compact"})
+    create()
+
+
+@pytest.mark.parametrize(
+    ("options", "text", "error"),
+    [
+        (["--key", "id"], '{"id": 1}\n', "the literal key 'id'"),
+        ([], "[\n1\n]\n", "including '['"),
+        ([], '[{"id": 1}]\n', "line 1 is a list"),
+        (["--jsonl"], '[{"id": 1}]\n', "line 1 is a list"),
+    ],
+)
+def test_produce_rejects_what_looks_like_a_mistake_unless_it_is_confirmed(
+    run, cluster, tmp_path, options, text, error
+):
+    cluster.log.create_topic(topic := tmp_path.name)
+    refused = run("produce", topic, *options, input=text)
+    assert (refused.exit_code, error in refused.stderr, "--yes" in refused.stderr) == (1, True, True)
+    assert run("produce", topic, *options, "--yes", input=text).exit_code == 0
+    with cluster.log.consumer(topic) as consumer:
+        assert [record.value.decode() for record in consumer.records(until="end")] == text.splitlines()
 
 
 def test_existing_topic_with_different_settings_warns(cluster, caplog):
@@ -63,11 +118,7 @@ def test_json_lines_have_their_keys_and_times_in_fields(run, cluster):
         found = [(each.key, each.value, each.timestamp_ms) for each in consumer.records(until="end")]
     keys = (b"1.50", "ä".encode(), None)
     assert found == [(key, row, 1_700_000_000_000) for key, row in zip(keys, rows, strict=True)]
-    assert (
-        "every record gets the literal key 'id'" in run("produce", "rows", "--key", "id", input=text).stderr
-    )
-    assert "warning" not in run("produce", "rows", "--key", "other", input=text).stderr
-    assert "including '['" in run("produce", "rows", input="[\n1\n]\n").stderr
+    assert run("produce", "rows", "--key", "other", input=text).exit_code == 0
     assert "--jsonl" in run("produce", "rows", "--json", input=text).stderr
     for wrong in (b"[", b"# note", b"```", b"{}", b"7", b'{"id": []}', b'{"id": 1} 2', b'{"id": "\xff"}'):
         refused = run("produce", "rows", "--jsonl", "--key", "id", input=rows[0] + b"\n" + wrong)
@@ -94,8 +145,9 @@ def test_timestamps_in_the_wrong_unit_warn(cluster, caplog):
             producer.send("dated", b"", timestamp_ms=now)
     with log.producer() as producer:
         producer.send_batch("dated", [b""], timestamp_ms=now * 10**9)
-    for to in (now, 42):
-        log.reset_offsets("readers", "dated", to, create=True)
+    with log.consumer("dated") as consumer:
+        for to in (now, 42):
+            consumer.seek_to_time(to)
     said = ("like seconds", "like nanoseconds", "like seconds", "not as an offset")
     assert all(words in message for words, message in zip(said, caplog.messages, strict=True))
 

@@ -66,7 +66,7 @@ def test_group_reset_and_consume_resolve_a_time_to_the_same_offset(
             producer.send("hours", b"%d" % hour, timestamp_ms=NINE + hour * 3_600_000)
     read = run("consume", "hours", "--from", "2026-01-01T09:00")
     assert read.stdout.split()[0] == "0"
-    moved = run("groups", "reset", "readers", "hours", "--to", "2026-01-01T09:00")
+    moved = run("groups", "reset", "readers", "hours", "--to", "2026-01-01T09:00", "--create")
     assert moved.stdout.splitlines()[-1].split() == ["hours", "0", "12"]
     for told in (read, moved):
         assert "2026-01-01T09:00:00.000+00:00" in told.stderr

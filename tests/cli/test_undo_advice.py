@@ -120,7 +120,7 @@ def test_a_table_that_was_rolled_back_gets_each_deleted_record_once(run, feed):
 
 @kinds("delta")
 def test_a_table_whose_group_was_reset_reads_the_deleted_records_from_the_archive(run, feed, tmp_path):
-    feed.log.reset_offsets(feed.name, feed.name, "latest")
+    feed.log.reset_offsets(feed.name, feed.name, "latest", create=True)
     advice = advice_after_deletion(feed)
     listing, skip = commands_in(advice)
     start, end = map(ast.literal_eval, re.findall(r"=(\{.*?\})", advice))

@@ -28,7 +28,7 @@ async def delete_records(log):
 
 
 async def reset_offsets(log):
-    return await log.reset_offsets("shop", "prices", "latest")
+    return await log.reset_offsets("shop", "prices", "latest", create=True)
 
 
 @pytest.mark.slow

@@ -82,7 +82,7 @@ def test_a_group_is_reset_to_a_time_before_1970(to: int | datetime) -> None:
         async def work() -> None:
             async with world.log() as log, log.producer() as producer:
                 await (await producer.send(TOPIC, b"v", partition=0))
-                assert (await log.reset_offsets("g", TOPIC, to))[TOPIC, 0] == 0
+                assert (await log.reset_offsets("g", TOPIC, to, create=True))[TOPIC, 0] == 0
 
         world.run(work())
 

@@ -118,6 +118,27 @@ def test_confluent_kafka_manages_topics(cluster: LocalCluster, confluent: AdminC
         results(confluent.delete_topics(["c"]))
 
 
+def test_a_compacted_topic_can_grow_only_while_it_is_empty(
+    cluster: LocalCluster, confluent: AdminClient
+) -> None:
+    log = cluster.log
+    log.create_topic("users", 2, config={"cleanup_policy": "compact"})
+    log.create_topic("events", 2)
+    until_partitions(cluster, "events", 2)
+    results(confluent.create_partitions([NewPartitions("users", 3)]))
+    with log.producer() as producer:
+        producer.send("users", b"old", key=b"ann", partition=1)
+        producer.send("events", b"old", key=b"ann")
+
+    results(confluent.create_partitions([NewPartitions("events", 3)]))
+    with pytest.raises(
+        KafkaException, match=r"POLICY_VIOLATION.*topics alter users --partitions 4 .*--force"
+    ):
+        results(confluent.create_partitions([NewPartitions("users", 4)]))
+    log.add_partitions("users", 1, allow_key_reorder=True, force=True)
+    until_partitions(cluster, "users", 4)
+
+
 @pytest.mark.slow
 def test_confluent_kafka_deletes_records(cluster: LocalCluster, confluent: AdminClient) -> None:
     log = cluster.log

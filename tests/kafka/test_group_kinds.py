@@ -33,7 +33,7 @@ async def consume(log: aio.Log, group: str = GROUP) -> None:
 
 
 async def reset(log: aio.Log) -> None:
-    await log.reset_offsets(GROUP, TOPIC, to="latest")
+    await log.reset_offsets(GROUP, TOPIC, to="latest", create=True)
 
 
 async def stage(log: aio.Log) -> None:

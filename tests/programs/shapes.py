@@ -65,6 +65,8 @@ class Shape:
         """Whether the program must finish. The others may stop advancing, but must never be wrong."""
         if self.kind != "transactions":
             return True
+        if self.aborts and self.swallows_aborts:
+            return False  # Only its next transaction gets an error, and none may follow.
         if self.recovery == "restart":  # Each restart is a rebalance, which fails the other workers' batches.
             return self.has_one_poll
         return self.recovery not in ("only_poll", "seek_batch")

@@ -104,6 +104,7 @@ def _topic_row(topic: Topic, partitions: list[PartitionRow]) -> TopicRow:
         partitions=partitions,
         config=dict(topic.config),
         internal=topic.internal,
+        created_version=topic.created_version,
     )
 
 

@@ -49,7 +49,7 @@ from raftlog.client.consumer.offsets import (
     check_timeout,
     checked_offsets,
     row_of,
-    to_ms,
+    to_certain_ms,
     to_topic_partition,
 )
 from raftlog.errors import (
@@ -499,7 +499,7 @@ class GroupMethods(ClusterMethods):
         to: ResetTo,
         timeout: float = CALL_TIMEOUT_S,
         *,
-        create: bool | None = None,
+        create: bool = False,
         require_point: bool = False,
     ) -> dict[TopicPartition, int]:
         """Reset a group's committed offsets in a topic. The group must have no members.
@@ -509,9 +509,9 @@ class GroupMethods(ClusterMethods):
             topic: The topic. All of its partitions are reset, unless ``to`` lists specific ones.
             to: "earliest", "latest", a time, or a mapping {(topic, partition): offset}. A time is an aware
                 datetime or milliseconds since the epoch, and selects the first record at or after that time.
+                A number that looks like an offset or like seconds is rejected.
             timeout: The timeout in seconds.
-            create: Whether to create the group if it does not exist. With None, the group is created and a
-                warning is logged.
+            create: Whether to create the group if it does not exist.
             require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
                 but cannot take a restore point first.
 
@@ -529,9 +529,7 @@ class GroupMethods(ClusterMethods):
         await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
-            if create is not None:
-                raise unknown
-            log.warning("%s (creating it; pass create=True to silence this warning)", unknown.message)
+            raise UnknownGroup(unknown.message, hint="to create the group, pass create=True")
         return await self._move_offsets(group, offsets, timeout, require_point=require_point)
 
     async def _reset_stage(
@@ -609,7 +607,7 @@ class GroupMethods(ClusterMethods):
                 views, OFFSET_EARLIEST if to == "earliest" else OFFSET_LATEST
             )
         else:
-            offsets_found = await OffsetFinder(self._cluster).find_each_by_time(views, to_ms(to))
+            offsets_found = await OffsetFinder(self._cluster).find_each_by_time(views, to_certain_ms(to))
         return {
             TopicPartition(topic, view.index): offset
             for view, offset in zip(views, offsets_found, strict=True)

@@ -1,6 +1,6 @@
 """Finds out whether adding partitions to a topic would make results wrong.
 
-The check runs in the client. Brokers do not enforce it, because Kafka's clients have no way to insist.
+The check runs in the client. For Kafka's clients, the brokers enforce only the rule for compacted topics.
 """
 
 from __future__ import annotations

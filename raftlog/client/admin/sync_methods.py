@@ -76,9 +76,9 @@ class BlockingMethods(ABC):
             replication_factor: The number of replicas of each partition. "auto" means 3, or one per broker if
                 there are fewer than 3 brokers.
             config: The topic's settings. See :class:`raftlog.config.TopicConfig`.
-            exist_ok: Do nothing if the topic already exists, whatever its settings. A warning is logged if
-                the existing topic differs from ``config``, or from a non-default ``partitions`` or
-                ``replication_factor``.
+            exist_ok: Do nothing if the topic already exists. If ``config`` has another ``cleanup_policy``
+                than that topic, TopicExists is still raised. A warning is logged if the topic differs from
+                the rest of ``config``, or from a non-default ``partitions`` or ``replication_factor``.
             timeout: The timeout in seconds.
 
         Raises:
@@ -388,7 +388,7 @@ class BlockingMethods(ABC):
         to: ResetTo,
         timeout: float = CALL_TIMEOUT_S,
         *,
-        create: bool | None = None,
+        create: bool = False,
         require_point: bool = False,
     ) -> dict[TopicPartition, int]:
         """Reset a group's committed offsets in a topic. The group must have no members.
@@ -398,9 +398,9 @@ class BlockingMethods(ABC):
             topic: The topic. All of its partitions are reset, unless ``to`` lists specific ones.
             to: "earliest", "latest", a time, or a mapping {(topic, partition): offset}. A time is an aware
                 datetime or milliseconds since the epoch, and selects the first record at or after that time.
+                A number that looks like an offset or like seconds is rejected.
             timeout: The timeout in seconds.
-            create: Whether to create the group if it does not exist. With None, the group is created and a
-                warning is logged.
+            create: Whether to create the group if it does not exist.
             require_point: Raise NoRestorePoint instead of logging a warning, if the cluster has an archive
                 but cannot take a restore point first.
 

@@ -39,7 +39,7 @@ from raftlog.client.consumer.offsets import (
     OffsetFinder,
     PartitionName,
     check_timeout,
-    to_ms,
+    to_certain_ms,
     to_topic_partition,
 )
 from raftlog.errors import (
@@ -74,6 +74,7 @@ from raftlog.net.rpc_cluster import (
 )
 from raftlog.net.rpc_losses import AcknowledgeLossesRequest
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import shell_command
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
@@ -113,9 +114,9 @@ class TopicMethods(ClusterMethods):
             replication_factor: The number of replicas of each partition. "auto" means 3, or one per broker if
                 there are fewer than 3 brokers.
             config: The topic's settings. See :class:`raftlog.config.TopicConfig`.
-            exist_ok: Do nothing if the topic already exists, whatever its settings. A warning is logged if
-                the existing topic differs from ``config``, or from a non-default ``partitions`` or
-                ``replication_factor``.
+            exist_ok: Do nothing if the topic already exists. If ``config`` has another ``cleanup_policy``
+                than that topic, TopicExists is still raised. A warning is logged if the topic differs from
+                the rest of ``config``, or from a non-default ``partitions`` or ``replication_factor``.
             timeout: The timeout in seconds.
 
         Raises:
@@ -151,7 +152,7 @@ class TopicMethods(ClusterMethods):
                 self._cluster, msgspec.structs.replace(request, exist_ok=True), timeout, uncertain_attempts
             )
         if exist_ok and not response.created:
-            self._warn_of_differences(request, response.topic)
+            self._compare_with_existing(request, response.topic)
 
         await self._wait_for_first_leaders(name, response, deadline, timeout)
 
@@ -172,10 +173,27 @@ class TopicMethods(ClusterMethods):
                 f"topic {name!r} was created, but not all of its partitions had a leader within {timeout:g} s"
             ) from error
 
-    def _warn_of_differences(self, requested: CreateTopicRequest, existing: TopicRow) -> None:
-        """Log a warning if the existing topic differs from the requested one."""
+    def _check_cleanup_policy(self, requested: CreateTopicRequest, existing: TopicRow) -> None:
+        """Raise TopicExists if the existing topic would delete other records than the requested one."""
+        found = existing.config.get("cleanup_policy", "delete")
+        wanted = requested.config.get("cleanup_policy", found)
+        if set(found.split(",")) != set(wanted.split(",")):
+            alter = shell_command(
+                "raftlog topics alter",
+                existing.name,
+                config=f"cleanup_policy={wanted}",
+                cluster=self._cluster.name,
+            )
+            raise TopicExists(
+                f"topic {existing.name!r} already exists with cleanup_policy={found!r}, not {wanted!r}",
+                hint=f"pass its policy, or change it with {alter}",
+            )
+
+    def _compare_with_existing(self, requested: CreateTopicRequest, existing: TopicRow) -> None:
+        """Raise if the existing topic has another cleanup policy, and warn of any other difference."""
         if not existing.partitions:  # the user is not allowed to describe the topic
             return
+        self._check_cleanup_policy(requested, existing)
         from raftlog.config import TopicConfig
 
         partitions = len(existing.partitions)
@@ -485,7 +503,7 @@ class TopicMethods(ClusterMethods):
                 )
             offsets = await finder.find_each(views, OFFSET_LATEST)
         else:
-            offsets = await finder.find_each_by_time(views, to_ms(before))
+            offsets = await finder.find_each_by_time(views, to_certain_ms(before))
         return {
             TopicPartition(topic, view.index): offset for view, offset in zip(views, offsets, strict=True)
         }
@@ -663,8 +681,8 @@ class Admin(TopicMethods, OfCluster):
 
     _takes_points = False
 
-    def _warn_of_differences(self, requested: CreateTopicRequest, found: TopicRow) -> None:
-        """Skip the warning that an existing topic differs from the requested one.
+    def _compare_with_existing(self, requested: CreateTopicRequest, found: TopicRow) -> None:
+        """Accept an existing topic that differs from the requested one.
 
         Users may deliberately create a queue's dead-letter and result topics in advance, with their own
         settings.

@@ -78,7 +78,16 @@ class ConfigUser(Protocol):
 class TopicView:
     """The client's cached view of one topic."""
 
-    __slots__ = ("config", "config_users", "internal", "name", "partitions", "topic_id", "version")
+    __slots__ = (
+        "config",
+        "config_users",
+        "created_version",
+        "internal",
+        "name",
+        "partitions",
+        "topic_id",
+        "version",
+    )
 
     def __init__(self, row: TopicRow, version: int) -> None:
         self.name = row.name
@@ -87,6 +96,7 @@ class TopicView:
         self.config_users: WeakSet[ConfigUser] = WeakSet()
         """The objects to notify when the topic's settings change."""
         self.internal = row.internal
+        self.created_version = row.created_version
         self.version = version
         self.partitions = [
             PartitionView(row.name, row.topic_id, index, partition_row)

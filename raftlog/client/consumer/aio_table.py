@@ -89,7 +89,7 @@ class Table(TableView):
         if self._closed:
             state = "closed"
         elif self._follower is not None and self._follower.is_loaded:
-            state = f"keys: {len(self)}"
+            state = f"keys: {self._count_keys()}"
         else:
             state = "not loaded"
         return f"<raftlog.aio.Table {self.topic!r} ({state})>"

@@ -76,8 +76,21 @@ class FailedTransactions:
                 failure.has_read_on = True
             self._awaits_read = False
 
-    def forget(self, partitions: Iterable[AssignedPartition]) -> None:
-        """Stop tracking partitions in which the program has sought, or that are leaving the consumer."""
+    def note_seek(self, partitions: Iterable[AssignedPartition]) -> None:
+        """Stop tracking the partitions in which the program has dealt with a failure by seeking.
+
+        Any seek directly after the failure does that. Once the program has read on, it may only be rewinding
+        its later records, so the seek must go back to the first open record.
+        """
+        self._adopt_announced()
+        for partition in partitions:
+            for failure in self._failures.values():
+                end = failure.ends.get(partition, 0)
+                if not (failure.has_read_on and partition.open_records.has_any_before(end)):
+                    failure.ends.pop(partition, None)
+
+    def note_leaving(self, partitions: Iterable[AssignedPartition]) -> None:
+        """Stop tracking partitions whose next owner reads their open records again."""
         self._adopt_announced()
         for partition in partitions:
             for failure in self._failures.values():

@@ -405,6 +405,19 @@ def to_ms(when: int | datetime) -> int:
     return when
 
 
+def to_certain_ms(when: int | datetime) -> int:
+    """Convert the time of a reset or a deletion like :func:`to_ms`, but reject a number that looks like an
+    offset or like a time in another unit.
+    """
+    if type(when) is int:
+        hint = "pass the time as a date with its zone, or offsets by partition"
+        if problem := timestamp_unit_warning(when):
+            raise ConfigError(f"the time {problem}", hint=hint)
+        if 0 < when < LIKELY_MS_MIN:
+            raise ConfigError(f"{when} looks like an offset, but would be read as a time in 1970", hint=hint)
+    return to_ms(when)
+
+
 def row_of(view: PartitionView, offset: Offset, term: int = UNKNOWN_TERM) -> GroupOffset:
     """Convert an offset to commit into a row of the commit request.
 

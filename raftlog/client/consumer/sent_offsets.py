@@ -34,7 +34,7 @@ class SentOffsets:
     def note_leaving(self, partitions: Collection[AssignedPartition]) -> None:
         """Remember the open records of partitions that the consumer is giving up."""
         self._departures.drop_closed()  # A consumer without transactions would never forget deleted topics.
-        self.failed.forget(partitions)
+        self.failed.note_leaving(partitions)
         for partition in partitions:
             self._departures.add(partition.view, partition.open_records.transactions())
 
@@ -98,7 +98,7 @@ class SentOffsets:
 
         Before the error, a seek in some partitions may only be a retry of those, and so proves nothing.
         """
-        self.failed.forget(partitions)
+        self.failed.note_seek(partitions)
         self._forget_settled_rejection()
         # A callback's seek says nothing about the work that the loop around the poll still holds.
         if is_in_callback:

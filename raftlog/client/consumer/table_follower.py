@@ -23,6 +23,7 @@ from raftlog.client.cluster.user_calls import note_call
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
+from raftlog.client.consumer.key_places import HashedPlaces, MustRemember, RememberedPlaces
 from raftlog.client.consumer.mirrors import find_mirror_progress
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, raise_missed
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, check_timeout
@@ -106,6 +107,8 @@ class TableFollower:
         """The id of the topic that the visible rows come from."""
         self._partitions_awaiting_mirror: set[int] = set()
         """The partitions in which the first load is waiting for a mirror to catch up with Kafka."""
+        self._remembers_places = False
+        """True once a key was found outside the partition in which a partitioner puts it."""
         self._task = cluster.spawn(self._run())
 
     # -- reading ---------------------------------------------------------------------------------------------
@@ -118,6 +121,8 @@ class TableFollower:
                 records_read_before = self._records_read
                 try:
                     await self._read()
+                except MustRemember:
+                    self._remembers_places = True
                 except (LogTruncated, MissedTombstones, OffsetOutOfRange) as error:
                     # Leave out the error's hint, which is for consumers.
                     log.warning("reloading table %r: %s", self._topic, getattr(error, "message", error))
@@ -154,6 +159,10 @@ class TableFollower:
 
         try:
             await _start_at_beginning(core)
+            partition_count = len(core.assignment.partitions)
+            places = builder.places = (
+                RememberedPlaces() if self._remembers_places else HashedPlaces(partition_count)
+            )
 
             # A reload only has to reach what is readable now, because catch_up() finds its own end. The first
             # load also waits for committed records that an open transaction holds back.
@@ -189,6 +198,9 @@ class TableFollower:
                     # record.
                     if has_reached(core, ends) and builder.is_consistent and has_mirror_caught_up:
                         self._publish(builder.rows, core, topic_id)
+
+                if self._visible_core is not None and isinstance(places, RememberedPlaces):
+                    places.check_size(len(builder.rows))
 
                 self._progress_waiters.wake()
                 if has_applied_records:

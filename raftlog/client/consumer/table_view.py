@@ -10,9 +10,10 @@ import logging
 import sys
 from abc import abstractmethod
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
-from typing import Any
+from typing import Any, Final
 
-from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
+from raftlog.client.consumer.key_places import KeyPlaces, MustRemember
+from raftlog.errors import AmbiguousKey, ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.encoding import encode_key
 from raftlog.record.types import Record
 from raftlog.serde import Deserializer, Serde, deserializer_of
@@ -21,6 +22,10 @@ log = logging.getLogger("raftlog.client")
 
 Rows = dict[bytes, Any]
 """The newest value of each key, not yet deserialized. A value is replaced but never changed."""
+_AMBIGUOUS: Final = object()
+"""The value of a key that has records in several partitions."""
+_AN_AMBIGUOUS_KEY: Final[Any] = object()
+"""The rows have one of their ambiguous keys under this key, so that snapshots include it."""
 
 
 class RowBuilder:
@@ -28,6 +33,8 @@ class RowBuilder:
 
     def __init__(self) -> None:
         self.rows: Rows = {}
+        self.places: KeyPlaces | None = None
+        """Finds the keys that are in several partitions. The table sets it before the first record."""
         self._has_warned = False
 
     @property
@@ -36,8 +43,22 @@ class RowBuilder:
         return True
 
     def apply(self, records: list[Record]) -> None:
-        """Apply the next records."""
+        """Apply the next records.
+
+        Raises:
+            MustRemember: The table has to reload.
+        """
         rows = self.rows
+        try:
+            ambiguous = set() if self.places is None else self.places.find_ambiguous(records)
+        except MustRemember as reload:  # These rows stay visible during the reload.
+            self._mark_ambiguous(reload.misplaced & rows.keys())
+            raise
+
+        if ambiguous:
+            self._mark_ambiguous(ambiguous)
+            records = [record for record in records if record.key not in ambiguous]
+
         for record in records:
             key = record.key
             value = record.value
@@ -47,6 +68,11 @@ class RowBuilder:
                 rows.pop(key, None)
             else:
                 rows[key] = value
+
+    def _mark_ambiguous(self, keys: set[bytes]) -> None:
+        if keys:
+            self.rows[_AN_AMBIGUOUS_KEY] = min(keys)
+            self.rows.update(dict.fromkeys(keys, _AMBIGUOUS))
 
     def _warn_of_missing_key(self, record: Record) -> None:
         if not self._has_warned:
@@ -142,25 +168,59 @@ class TableView(Mapping[Any, Any]):
         value = self._rows.get(encoded)
         if value is None:
             raise KeyError(key)
+        if value is _AMBIGUOUS:
+            raise self._ambiguous_key_error(encoded)
         return self._format.decode_value(encoded, value)
 
     def __contains__(self, key: object) -> bool:
-        return self._format.encode_key(key) in self._rows
+        encoded = self._format.encode_key(key)
+        value = self._rows.get(encoded)
+        if value is _AMBIGUOUS:
+            raise self._ambiguous_key_error(encoded)
+        return value is not None
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._checked(self._rows))
+
+    def _checked(self, rows: Rows) -> Rows:
+        """Return the rows for a call that concerns all keys. Raise AmbiguousKey if any of them is."""
+        if _AN_AMBIGUOUS_KEY in rows:
+            raise self._ambiguous_key_error(rows[_AN_AMBIGUOUS_KEY])
+        return rows
+
+    def _ambiguous_key_error(self, key: bytes) -> AmbiguousKey:
+        return AmbiguousKey(
+            f"key {key!r} has records in several partitions of {self._format.topic!r}, so its newest value "
+            "is unknown",
+            topic=self._format.topic,
+            hint="its producers use different partitioners, or the topic has gained partitions: write the "
+            "current values to a new topic, with one partitioner",
+        )
+
+    def _count_keys(self) -> int:
+        """Return the number of keys for ``repr``, including the ambiguous ones."""
+        rows = self._rows
+        return len(rows) - (_AN_AMBIGUOUS_KEY in rows)
 
     def __iter__(self) -> Iterator[Any]:
         # Another thread may change the rows, so copy the keys first, which is atomic.
-        return map(self._format.decode_key, list(self._rows))
+        rows = self._rows
+        keys = list(rows)
+        self._checked(rows)
+        return map(self._format.decode_key, keys)
 
     def items(self) -> ItemsView[Any, Any]:
         """Return a snapshot of all keys and values."""
-        return _Items(self.snapshot())
+        return _Items(self._checked_snapshot())
 
     def values(self) -> ValuesView[Any]:
         """Return a snapshot of all values."""
-        return _Values(self.snapshot())
+        return _Values(self._checked_snapshot())
+
+    def _checked_snapshot(self) -> Snapshot:
+        snapshot = self.snapshot()
+        self._checked(snapshot._rows)
+        return snapshot
 
     def snapshot(self) -> Snapshot:
         """Return the table's current contents as an immutable mapping.
@@ -194,7 +254,7 @@ class Snapshot(TableView):
         return self
 
     def __repr__(self) -> str:
-        return f"<snapshot of table {self._format.topic!r} with {len(self)} keys>"
+        return f"<snapshot of table {self._format.topic!r} with {self._count_keys()} keys>"
 
 
 class _Items(ItemsView[Any, Any]):

@@ -2,7 +2,8 @@
 
 The guarantee is the coordinator's (``raftlog.broker.coordinators.once_coordinator``). The producer opens the
 id with a request of its own. If the id has committed before, the producer accepts records as usual, but
-discards them instead of sending them.
+discards them instead of sending them. Its commit fails if one of their topics is newer than the id's commit,
+because the earlier attempt cannot have written to that topic.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import copy
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -86,6 +88,8 @@ class OnceManager(TransactionManager):
     """Runs one attempt at an id of ``log.once``. Used only on the event loop."""
 
     _is_repeat = False
+    _newer_topic: str | None = None
+    """In a repeat, a topic of the discarded records that was created after the id had been used."""
     _has_begun = False
     _unexplained_abort: TransactionAborted | None = None
     """The error with which the attempt failed, if a partition reported the abort. Only the coordinator knows
@@ -156,21 +160,39 @@ class OnceManager(TransactionManager):
             return
 
         self._is_repeat = True
-        self._sender.discard_records()
+        self._sender.discard_records(partial(self._note_discarded, response.topics_version))
         log.warning(
             "log.once(%r) has committed before, so the records that this block sends are discarded. That is "
             "expected in a retry. If these are new records, give them an id of their own.",
             self.once_id,
         )
 
+    def _note_discarded(self, topics_version: int, view: PartitionView) -> None:
+        topic = self._cluster.cache.topics.get(view.topic)
+        if topic is not None and 0 < topics_version < topic.created_version:
+            self._newer_topic = topic.name
+
     async def commit(self, timeout: float | None, thread: int | None = None) -> None:
-        """Deliver all records, and commit them. Without any, the id stays unused."""
+        """Deliver all records, and commit them. Without any, the id stays unused.
+
+        Raises:
+            ConfigError: The block is a repeat, and has sent records to a topic that is newer than the id.
+        """
         try:
             await super().commit(timeout, thread)
         except RaftlogError as error:
             await self.raise_cause(error)
             _replace_hint(error)
             raise
+
+        if self._newer_topic is not None:
+            raise ConfigError(
+                f"log.once({self.once_id!r}) had committed before topic {self._newer_topic!r} was created, "
+                "so the records of this block were not written",
+                topic=self._newer_topic,
+                hint="to write them, pass an id that has not been used, such as one with the name of this "
+                "run; if the topic has them already, as after a restore, skip the sends when txn.is_repeat",
+            )
 
     def explain(self, error: BaseException) -> BaseException:
         """Return a failed batch's error with the id, the cause if it is known, and advice for a block."""

@@ -564,15 +564,18 @@ class Sender:
             )
             self._resolve(batch, NO_OFFSET)
 
-    def discard_records(self) -> None:
+    def discard_records(self, on_discarded: Callable[[PartitionView], None]) -> None:
         """From now on, complete every batch without an offset instead of sending it."""
-        self._advance = self._advance_discarding
+        self._advance = partial(self._advance_discarding, on_discarded)
 
-    def _advance_discarding(self, queue: PartitionQueue) -> None:
+    def _advance_discarding(
+        self, on_discarded: Callable[[PartitionView], None], queue: PartitionQueue
+    ) -> None:
         while not self.stopped:
             batch = self.accumulator.next_batch(queue, self._loop.time())
             if batch is None:
                 return
+            on_discarded(queue.view)
             self._resolve(batch, NO_OFFSET)
 
     async def _drain(self, queue: PartitionQueue, connection: RpcConnection) -> None:

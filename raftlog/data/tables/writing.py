@@ -313,6 +313,7 @@ class _Write:
             name.topic,
             partition=name.partition,
             to=position,
+            create=True,
             cluster=self._log.name,
         )
         known = ", ".join(f"{place.topic}[{place.partition}] {at}" for place, at in positions.items())
@@ -497,7 +498,12 @@ class _Write:
         self, name: TopicPartition, problem: str, log_starts: Mapping[TopicPartition, int]
     ) -> OffsetOutOfRange:
         reset = shell_command(
-            "raftlog groups reset", self._group, name.topic, to="earliest", cluster=self._log.name
+            "raftlog groups reset",
+            self._group,
+            name.topic,
+            to="earliest",
+            create=True,
+            cluster=self._log.name,
         )
         return OffsetOutOfRange(
             f"cannot resume writing: {problem}, which the topic no longer has",

@@ -80,7 +80,7 @@ def test_a_transaction_is_reported_once_it_has_held_back_committed_records_for_a
         open_transaction(world.log_of("app"), "out", transaction_timeout_ms=900_000), "app"
     )
     assert ProducerConfig().transaction_timeout_ms == HELD_BACK_MAX_S * 1000
-    world.run(world.log.reset_offsets("readers", "out", "latest"))
+    world.run(world.log.reset_offsets("readers", "out", "latest", create=True))
     world.loop.leap(300)
     world.wait(1)
     assert problems(world) == [], "nothing committed lies behind the transaction"

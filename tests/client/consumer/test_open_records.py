@@ -338,6 +338,19 @@ def test_a_loop_cannot_commit_past_an_aborted_transaction(world, how, is_anythin
     assert run(world, program) == ALL
 
 
+def test_a_seek_back_to_the_later_records_does_not_recover_the_aborted_ones(world):
+    async def program(copier):
+        await copier.consumer.poll(5, max_records=1)
+        await abort(copier, how="before send_offsets")
+        later = await copier.read_all()
+        await copier.expect_error(later)
+        for record in reversed(later):
+            await copier.consumer.seek((record.topic, record.partition), record.offset)
+        await copier.expect_error(await copier.read_all())
+
+    assert run(world, program) == ALL
+
+
 def test_an_iterator_cannot_read_past_an_aborted_transaction(world):
     async def program(copier):
         async with copier.log.producer() as producer:

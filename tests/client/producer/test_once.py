@@ -291,8 +291,8 @@ def test_nothing_changes_a_committed_id(world):
     world.run(world.log.delete_topic("out"))
     world.topics("out")
     world.loop.leap(2 * HOUR)  # An ordinary producer would renew its id by now.
-    assert block(world, "x", b"b")
-    assert world.values("out") == []
+    assert block(world, "x", b"b", topic="other")
+    assert world.values("other") == []
     assert world.run(world.log.describe_transaction("raftlog.once/x")).state == "complete_commit"
     assert world.run(world.log.transactions()) == []
 
@@ -620,3 +620,34 @@ def test_blocking_blocks_that_fail_say_why(caplog):
         for call in (txn.commit, lambda: txn.send("out", b"after")):
             with pytest.raises(InvalidTransaction, match="has already ended"):
                 call()
+
+
+# -- topics that are newer than the id -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("age", ["recent", pytest.param("packed and restarted", marks=pytest.mark.slow)])
+def test_a_repeat_raises_if_its_topic_was_created_after_the_id_was_used(world, age):
+    assert not block(world, "order-1", b"old")
+    world.run(world.log.delete_topic("out"))
+    world.topics("out")
+    for number in range(5):  # Later ids must not hide how old the first one is.
+        block(world, f"order-{number + 2}", b"", topic="other")
+    if age != "recent":
+        world.pass_days(2 / 24, step=HOUR)
+        world.cluster.stop_broker(0)
+        world.cluster.start_broker(0)
+
+    with pytest.raises(ConfigError, match="had committed before topic 'out' was created"):
+        block(world, "order-1", b"new", node="second run")
+    assert block(world, "order-1", node="second run"), "a repeat that skips its sends succeeds"
+    assert not block(world, "second-run/order-1", b"new", node="second run")
+    assert world.values("out") == [b"new"]
+
+
+def test_a_retry_may_send_other_values_although_other_topics_are_newer(world):
+    world.topics("fresh")
+    assert not block(world, "order-1", b"first", topic="fresh")
+    world.topics("newer")
+    block(world, "order-2", b"", topic="newer")
+    assert block(world, "order-1", b"computed again", topic="fresh")
+    assert world.values("fresh") == [b"first"]

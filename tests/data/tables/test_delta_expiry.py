@@ -129,7 +129,7 @@ def test_lost_offsets_stop_the_pipeline_until_the_group_is_reset(feed: Feed, lef
 
     with pytest.raises(ConfigError, match=r"offsets have expired.* groups reset .*--to 2"):
         load(feed, 3)
-    feed.log.reset_offsets(feed.group, feed.name, to={(feed.name, 0): 2})
+    feed.log.reset_offsets(feed.group, feed.name, to={(feed.name, 0): 2}, create=True)
     feed.run()
     assert ids_in(feed) == [1, 2, 3]
 

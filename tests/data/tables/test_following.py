@@ -194,8 +194,8 @@ def test_a_table_that_retention_has_overtaken_can_continue(pipeline: Pipeline) -
     send(pipeline, 0, range(20, 25))
     with pytest.raises(OffsetOutOfRange, match="lacks records 10 to 19") as raised:
         pipeline.run("a")
-    *command, group, topic, _, to, _, cluster = shlex.split(str(raised.value.hint).split("`")[-2])
+    *command, group, topic, _, to, _, _, cluster = shlex.split(str(raised.value.hint).split("`")[-2])
     assert (command, cluster) == (["raftlog", "groups", "reset"], pipeline.log.name)
-    pipeline.log.reset_offsets(group, topic, to)  # type: ignore[arg-type]
+    pipeline.log.reset_offsets(group, topic, to, create=True)  # type: ignore[arg-type]
     pipeline.run("a", max_rows=8)
     assert pipeline.numbers("a") == [*range(10), *range(20, 25), *range(100, 110)]

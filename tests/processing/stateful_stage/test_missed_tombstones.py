@@ -10,7 +10,7 @@ import pytest
 
 import raftlog
 from raftlog.config import ConsumerConfig
-from raftlog.errors import RequestTimeout, TransactionAborted
+from raftlog.errors import OffsetOutOfRange, RequestTimeout, TransactionAborted
 from raftlog.processing.stateful_stage import table_rebuild, topic
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.storage.config import StorageConfig
@@ -178,7 +178,10 @@ def test_a_processor_counts_missed_tombstones_as_skipped_records(world, settings
     assert copy_keys(world, settings) == 0
     world.delete()
     world.expire_tombstones()
-    assert [copy_keys(world, settings), copy_keys(world, settings)] == [1, 0]
+    with pytest.raises(OffsetOutOfRange, match=r"tombstones.*consumer=\{'auto_offset_reset': 'earliest'\}"):
+        copy_keys(world, settings)
+    may_skip = settings | {"consumer": {"auto_offset_reset": "earliest"}}
+    assert [copy_keys(world, may_skip), copy_keys(world, settings)] == [1, 0]
     assert world.values("out")[:3] == [b"gone", b"kept", b"filler"]
 
 

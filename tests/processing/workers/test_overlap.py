@@ -105,7 +105,7 @@ def test_closing_a_producer_waits_for_a_commit_but_not_for_the_task_that_made_it
         worker = asyncio.create_task(commit_and_close())
         while producer._manager.ending is None:  # noqa: ASYNC110  nothing signals the start of a commit
             await asyncio.sleep(0.0001)
-        await producer._core.end(5.0)
+        await producer._core.close(5.0)
         await worker
 
     with StateWorld() as world:
