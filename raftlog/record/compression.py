@@ -144,6 +144,12 @@ def _decompress_lz4(data: Buffer, bytes_max: int) -> bytes:
     claimed_size: int = lz4.frame.get_frame_info(data)["content_size"]  # 0 if the size is not stored
     if claimed_size > bytes_max:
         raise _too_large_error(bytes_max)
+    # lz4 expands at most 255-fold, so a small frame needs no steps, which take three times as long.
+    if len(data) * 256 <= min(bytes_max, _STEP_BYTES):
+        with contextlib.suppress(RuntimeError):  # The steps below say what is wrong.
+            whole, consumed = lz4.frame.decompress(data, return_bytes_read=True)
+            if consumed == len(data):
+                return bytes(whole)
 
     view = memoryview(data)
     pieces: list[bytes] = []

@@ -340,7 +340,7 @@ class Assignment:
             try:
                 # Records that are already decoded come first. They are decoded again if they are Arrow
                 # columns, and the caller needs a list.
-                has_records = partition.use_decoder(decode, needs_list=decode is decode_batch)
+                has_records = partition.use_decoder(decode, needs_list=decode is decode_batch and not join)
                 if not has_records:
                     has_records = partition.decode_next(decode, join)
             except RaftlogError as error:

@@ -13,6 +13,7 @@ import asyncio
 import importlib
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
@@ -46,6 +47,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.codec import decode_batch
+from raftlog.record.lazy_records import LazyRecords, join_batches
 from raftlog.record.losses import recovery_advice
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.names import validate_topic_name
@@ -274,6 +276,20 @@ class ConsumerCore:
         taken: list[Record] = []
         self._take_round_robin(records_max, decode_batch, partial(self._hand_out, taken))
         return taken
+
+    def take_lazily(self, records_max: int) -> list[LazyRecords]:
+        """Take buffered records like :meth:`take`, but leave most undecoded. Return a queue for each
+        partition. The consumer must have no deserializer, and must not take records in any other way.
+        """
+        taken = defaultdict[AssignedPartition, LazyRecords](LazyRecords)
+
+        def hand_out(partition: AssignedPartition, end: int) -> bool:
+            taken[partition].extend(partition.decoded[partition.cursor : end])
+            partition.cursor = end
+            return True
+
+        self._take_round_robin(records_max, decode_batch, hand_out, join_batches)
+        return list(taken.values())
 
     def take_columns(self, records_max: int) -> ArrowTableBuilder:
         """Take buffered records like :meth:`take`, but as Arrow columns.
