@@ -4,8 +4,8 @@
 
 ``field`` names a field of the record's JSON value, or of the result of ``value_deserializer``. A dot selects
 a nested field, as in "order.cents". All aggregates of a field skip null, as in SQL. A record in which a field
-has the wrong type, or is missing without ``optional=True``, counts in none of the window's aggregates, and
-becomes a dead letter. See docs/process/windows.md.
+has the wrong type, or is missing without ``optional=True``, is invalid, and counts in none of the
+window's aggregates. See docs/process/windows.md.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ def count(field: str | None = None, *, optional: bool = False) -> Aggregate:
 
 
 def sum(field: str, *, optional: bool = False) -> Aggregate:
-    """Add the numbers in a field, in their order of arrival. Integers stay exact at any size."""
+    """Add the numbers in a field, in their order of arrival. Integers stay exact.
+
+    A number beyond 1e280 is invalid, because a sum of such numbers could overflow a float.
+    """
     return aggregates.Sum(field, optional)
 
 
@@ -78,11 +81,8 @@ def last(field: str, *, optional: bool = False) -> Aggregate:
 def distinct(field: str, *, optional: bool = False) -> Aggregate:
     """Count the different strings and integers in a field exactly. ``7`` and ``"7"`` are the same.
 
-    The window stores all values, so use :func:`approx_distinct` if a key can have many thousands of them.
-
-    Each commit writes all values of the changed windows, and they must fit into one record of the state
-    topic. That is about 215,000 UUIDs in a tumbling window, but only 3,500 in ``hopping("1h", "1m")``.
-    Further values become dead letters.
+    The window keeps all values in memory, so use :func:`approx_distinct` if a key can have many thousands of
+    them. A session writes all its values again in each commit that changes it.
     """
     return aggregates.Distinct(field, optional)
 

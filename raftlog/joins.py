@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
-from raftlog.processing.joins import AsOfJoin, IntervalJoin, Join
+from raftlog.processing.joins.operators import AsOfJoin, IntervalJoin, Join
 from raftlog.record.types import Record
 from raftlog.stateful import span_ms
 from raftlog.util.units import Span
@@ -32,17 +32,17 @@ def interval(
     A pair is written as soon as both of its records have arrived, with the later of their timestamps. A
     record that is older than the watermarks of both topics is late.
 
-    The join keeps a record until the watermark passes the time of its last possible match. A left join
+    The join keeps a record until the watermark passes the time of its last possible match, and frees the
+    records of one batch together. A left join keeps right records for ``after`` longer, and
     forwards a watermark that is ``after`` behind its own, so that its outputs are not late in a next stage.
     Swapping the topics, or changing ``before``, ``after`` or ``how``, raises StateMismatch.
 
     Serializers and ``EventTime(timestamp=...)`` apply to both topics. Outputs keep the key, and with
     ``inherit_metadata=True`` the headers of the left record.
 
-    If ``combine`` keeps failing for a pair, the record that arrived second becomes a dead letter, and none of
-    its pairs are written. Only another call of ``combine`` shows that there is no outage, so the pair waits
-    until a later one is complete, or for 8 seconds. If ``combine`` fails for an unmatched left record, that
-    record becomes a dead letter with a ``dead.offset`` of -1, which is its only copy and cannot be retried.
+    If ``combine`` fails for a pair, the record that arrived second fails, and none of its pairs are written.
+    If ``combine`` fails for an unmatched left record that you skip, that record becomes a dead letter with a
+    ``dead.offset`` of -1, which is its only copy and cannot be retried.
 
     Args:
         combine: Called with the left and the right record. It returns outputs, like any function of

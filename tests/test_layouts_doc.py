@@ -20,7 +20,8 @@ from raftlog.archive import cuts
 from raftlog.broker.replication import message_codec
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
-from raftlog.processing import joins
+from raftlog.processing.aggregates import blocks
+from raftlog.processing.joins import operators as joins
 from raftlog.processing.stored_state import layout as state_layout
 from raftlog.raft.types import AppendRequest, HardState
 from raftlog.record.volume import Volume
@@ -62,7 +63,9 @@ INSIDE: Final = {
     SealedSegment,
     _Response,
     message_codec._Rows,
-    joins._Row,
+    joins._Body,
+    blocks.Block,
+    blocks.Table,
     state_layout.Summary,
 }
 """Structs that the page omits, because they stay in memory, pass only between the processes of one broker, or

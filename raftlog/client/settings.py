@@ -211,7 +211,7 @@ class ProcessSettings(TypedDict, total=False):
     - batch_records = ...: If you set this, each transaction has at most this many input records. If you omit
       it, a worker takes batches of up to 500 records, and an exactly-once worker with a backlog commits
       several of them together, which is faster. A batch then has ``2 * batch_size * threads`` records if that
-      is more, and 10,000 for a window with named aggregates. During a commit, a worker may already call the
+      is more, and 20,000 for joins and for named aggregates. During a commit, a worker may already call the
       function for one further batch.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception counts as raised for its record.

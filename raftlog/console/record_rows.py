@@ -79,7 +79,7 @@ class Row(msgspec.Struct, omit_defaults=True):
     key: DisplayData | None = None
     value: DisplayData | None = None
     windows: DisplayData | None = None
-    """The current results of the open windows that this record stores, as JSON. Only records of a pipeline's
+    """What this record stores of open windows, as JSON. Only records of a pipeline's
     state topic have them.
     """
     headers: list[tuple[str, DisplayData | None]] = []

@@ -6,15 +6,17 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Any, Final
 
 from raftlog.client.admin.losses import store_loss
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.work.work import Work
-from raftlog.errors import RaftlogError
+from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.processing.calling.calls import Calls
+from raftlog.processing.stored_state.layout import block_header_in
 from raftlog.record.gap import offsets_between
 from raftlog.record.losses import SKIPPED
 from raftlog.record.types import Record, TopicPartition
@@ -47,6 +49,7 @@ class GroupReader:
     def __init__(self, consumer: Consumer, work: Work, calls: Calls) -> None:
         self._work = work
         self._may_warn_of_no_partition = work.config.state is not None
+        self._may_meet_blocks = bool(work.regrouped) and not work.config.is_stateful
         self._consumer = consumer
         self._calls = calls
         self._wake = calls.changed.set
@@ -91,8 +94,11 @@ class GroupReader:
         # More records may have been skipped during the request, so subtract only those that it reported.
         self._unreported_skipped -= count
 
-    async def poll(self, room: int) -> list[Record]:
-        """Return up to ``room`` buffered records. Even without room, follow the group's rebalances."""
+    async def poll(self, room: int, *, is_lazy: bool = False) -> list[Any]:
+        """Return up to ``room`` buffered records, or with ``is_lazy`` a ``LazyRecords`` for each partition.
+
+        Even without room, follow the group's rebalances.
+        """
         consumer = self._consumer
         # Cancel the wake-up that the previous poll has registered for the arrival of records.
         self._cancel_arrival_wakeup()
@@ -104,7 +110,11 @@ class GroupReader:
         # Read the count of arrivals before the poll, so that records which arrive during the poll also wake
         # the worker's loop.
         arrivals_before = consumer._core.arrival_count
-        if room > 0:
+        records: list[Any]
+        if is_lazy:
+            records = await consumer._poll(0.0, partial(consumer._core.take_lazily, room))
+            self._keep_taken()
+        elif room > 0:
             records = await consumer.poll(0.0, room)
         else:
             # This poll takes no records, because it collects them with ``list[Record]``, which returns an
@@ -123,6 +133,16 @@ class GroupReader:
         # unnoticed.
         if self._unreported_skipped:
             await self._report_skipped_to_cluster()
+        return self._without_blocks(records)
+
+    def _without_blocks(self, records: list[Any]) -> list[Any]:
+        """Return the records, or raise StateMismatch if a stage without state would receive a block."""
+        if self._may_meet_blocks and (header := next(filter(None, map(block_header_in, records)), None)):
+            raise StateMismatch(
+                f"topic {header.topic!r} holds records that were aggregated for the open windows of "
+                f"{header.window}, but group {self._work.group} no longer has that window",
+                hint="run the version with that window once with until='end'",
+            )
         return records
 
     def poll_buffered(self, room: int) -> list[Record]:
@@ -132,9 +152,12 @@ class GroupReader:
         if room > 0 and not core.needs_update and not self._unreported_skipped:
             with suppress(RaftlogError):  # the next regular poll meets the same error, and raises it
                 records = core.take(room)
-            # The records are handed over, so they must not be put back.
-            core.assignment.positions_before_take = None
-        return records
+            self._keep_taken()
+        return self._without_blocks(records)
+
+    def _keep_taken(self) -> None:
+        """Prevent the consumer from putting back the records that it has just handed over."""
+        self._consumer._core.assignment.positions_before_take = None
 
     def may_end(self, *, has_read_share: bool) -> bool:
         """Return whether a run with ``until="end"`` is over. See :meth:`BoundedRead.may_end`."""

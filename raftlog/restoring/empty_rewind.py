@@ -25,7 +25,7 @@ from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.errors import ConfigError, TopicExists, UnknownTopic
 from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
 from raftlog.processing.growth.marker import describe, move_in
-from raftlog.processing.planning.internal_topics import Offsets, has_records, offsets_at
+from raftlog.processing.planning.internal_topics import Offsets, first_block, has_records, offsets_at
 from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind
 from raftlog.record.pipeline_layout import (
     PipelineLayout,
@@ -257,6 +257,12 @@ class EmptyRewind(Rewind):
                 raise ConfigError(
                     f"the drain of group {self._group!r} is unfinished: {topic!r} still holds records",
                     hint="run the pipeline with until='drain' again, or rewind it to a time",
+                )
+            if header := await first_block(target.cluster, topic, read_offsets):
+                raise ConfigError(
+                    f"{topic!r} still holds records that were aggregated for {header.window}, which no other "
+                    "window could use",
+                    hint="run the version with that window once with until='end', or rewind it to a time",
                 )
             kept.append(topic)
         return kept

@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Unpack, cast
 
+import msgspec
+
 from raftlog.client.producer.headers import check_headers
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.settings import ProcessSettings
@@ -25,6 +27,7 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.state_lookup import StateFormat
+from raftlog.processing.stored_state.layout import PROGRESS_KEY
 from raftlog.record.codec import check_timestamp
 from raftlog.record.encoding import encode_key, encode_value
 from raftlog.record.rows import as_bytes
@@ -151,9 +154,11 @@ class ProcessDriver:
     @property
     def state(self) -> dict[Any, Any]:
         """A copy of each key's value, or of its open windows, as :meth:`raftlog.Log.state` would show it."""
-        self._format.check_identity(self._call.operator.identity)
-        rows: dict[bytes, Any] = {}
-        self._format.apply(rows, self._part.store.entries.items())
+        builder = self._format.new_builder()
+        progress = msgspec.json.encode(self._part.progress())
+        entries = [*self._part.store.entries.items(), (PROGRESS_KEY, progress)]
+        builder.apply([Record(self._format.topic, 0, 0, 0, address, entry) for address, entry in entries])
+        rows = builder.rows
         return _StateCopy((key, self._format.decode_value(key, row)) for key, row in rows.items())
 
     def send(

@@ -61,7 +61,7 @@ PROCESSING: Final = (
     Mutation(
         "the batch that was taken ahead is polled a second time",
         "raftlog.processing.group_reader",
-        "core.assignment.positions_before_take = None",
+        "self._consumer._core.assignment.positions_before_take = None",
         "pass",
         ("client crash",),
         _ALONE | {"processors": ProcessorsProfile(batch_size=None, batch_records=2), "producers": 1},
@@ -202,10 +202,10 @@ PROCESSING: Final = (
         "pass",
     ),
     _in_growth(
-        "the total of a hopping window forgets the panes behind the split",
-        "windows.panes",
-        "total = merge(self._forms(scope, oldest)[0], back_form)",
-        "total = self._forms(scope, oldest)[0]",
+        "the total of a hopping window forgets the later half of a group of panes",
+        "windows.pane_store",
+        "for at in (step, step + length // 2))",
+        "for at in (step,))",
     ),
     _in_growth(
         "a summary of watermarks lets the next stage pass its slowest partition",

@@ -1,7 +1,7 @@
 """A pipeline with ``regroup`` that grows twice under faults, compared with a sequential computation.
 
 The first stage regroups a source whose partitions have very different densities, and forwards its watermarks.
-The second adds the records up in hopping windows, which have enough steps to use panes. No record is late.
+The second adds the records up in hopping windows with many steps. No record is late.
 After each third of the records, all workers are replaced by ones that ask for twice as many partitions.
 """
 
@@ -15,14 +15,13 @@ from typing import Any, Final
 
 from raftlog import agg, aio, regroup, windows
 from raftlog.errors import RaftlogError
-from raftlog.processing.windows.panes import STEPS_MIN
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.stateful import EventTime
 from simulator.workloads.processors import AUDIT_SECONDS, GROUP, SINK, SOURCE, Processors, expect_equal
 
 KEYS: Final = 5
 STEP_MS: Final = 10_000
-SIZE_MS: Final = STEPS_MIN * STEP_MS
+SIZE_MS: Final = 32 * STEP_MS
 LATENESS_MS: Final = 2 * STEP_MS
 SPARSE_SHARE: Final = 0.2
 """The share of records that go to any partition of the source. The others go to partition 0."""

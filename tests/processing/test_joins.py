@@ -68,7 +68,7 @@ def test_a_left_join_writes_a_record_without_a_match_when_the_watermark_passes_i
     assert driver.right(210) == [("L200+R210", 210)]
     assert driver.advance_watermark(120) == []
     assert shown(driver.advance_watermark(121)) == [("L100+none", 100)]
-    assert driver.advance_watermark(221) == []
+    assert driver.advance_watermark(231) == []
     assert driver.entries == 0
 
 

@@ -27,7 +27,7 @@ KNOWN_CYCLES = (
     ("kafka.connection", "kafka.listener"),
     ("processing.windows.closing", "processing.windows.window_operators"),
     ("processing.engine.copying", "processing.engine.step"),
-    ("processing.windows.folding", "processing.windows.named_windows"),
+    ("processing.joins.runs", "processing.joins.operators"),
     ("processing.engine.function", "processing.engine.step"),
     ("processing.engine.operator", "processing.engine.step"),
     ("processing.windows.updating", "processing.windows.window_operators"),

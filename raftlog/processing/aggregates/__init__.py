@@ -1,5 +1,5 @@
 """Implements ``raftlog.agg``. Start with ``aggregates``, which has one class for each aggregate.
 
-``aggregate_set`` combines the named aggregates of a window. ``hyperloglog`` is the sketch of
-``approx_distinct``, and ``held_sets`` caches the large sets of ``distinct`` during a batch.
+``aggregate_set`` turns records into ``blocks``, which are stored and sent between stages. ``totals`` adds
+blocks up, and computes the results. ``hyperloglog`` is the sketch of ``approx_distinct``.
 """

@@ -15,6 +15,7 @@ from raftlog.client.work.dead_letters import TIMER_HEADER
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.processing.calling.output import Converter
+from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.calling.regroup_functions import where_of
 from raftlog.processing.engine.columns import ColumnParser
 from raftlog.processing.engine.function import operator_for
@@ -43,7 +44,7 @@ class StateCall:
         function: the argument ``fn``, already constructed if it is a class.
         converter: applies the serializers.
         check: returns outputs if the log will accept them, and raises otherwise.
-        sink_accepts: returns True for a value and a key that need no further check.
+        sink: knows the sink. Without it, nothing is written in bulk.
     """
 
     def __init__(
@@ -52,18 +53,19 @@ class StateCall:
         function: Callable[..., Any],
         converter: Converter,
         check: Callable[[list[Output]], list[Output]] = lambda outputs: outputs,
-        sink_accepts: Callable[[bytes, bytes | None], bool] | None = None,
+        sink: OutputCheck | None = None,
     ) -> None:
         config = work.config
         self.work: Final = work
-        self._converter = converter
+        self.converter: Final = converter
         self.deserialized: Final = converter.input_of
-        self._outputs_of = self._effect_of
+        self._outputs_of = self.effect_of
         self._check = check
         # ``sink_accepts`` is a quick test of whether the sink certainly takes a value and a key. The
         # operator's *shortcuts*, ``fire_run`` and ``consume_run``, handle many timers or records at once, and
         # use this test instead of ``check``.
-        self.sink_accepts: Final = sink_accepts or (lambda value, key: False)
+        self.sink_accepts: Final = (lambda value, key: False) if sink is None else sink.sink_accepts
+        self.sink: Final[Any] = sink
 
         # With event time, an output also needs the timestamp of its record.
         self._passes_bytes_unchanged = converter.passes_bytes_unchanged and config.event_time is None
@@ -89,8 +91,8 @@ class StateCall:
         self._has_slots = isinstance(function, Operator)
 
         self.operator = operator_for(work, function)
-        self.fires_runs = sink_accepts is not None
-        """Whether to try ``Operator.fire_run``, whose outputs only ``sink_accepts`` checks."""
+        self.fires_runs = sink is not None
+        """Whether ``Operator.fire_run`` may write results, which only ``sink_accepts`` checks."""
         has_record_shortcut = type(self.operator).consume_run is not Operator.consume_run
         # ``batches_results`` means that the operator is a window with ``early="batch"``, whose records
         # produce *early results* before it closes. A shortcut checks those only with ``sink_accepts``, and
@@ -197,7 +199,7 @@ class StateCall:
 
         # A timer is passed as a record of its own type.
         if type(record) is TimerRecord:
-            effect = self._effect_of(self._on_timer(scope, record), record)
+            effect = self.effect_of(self._on_timer(scope, record), record)
         else:
             if at is not None and at != record.timestamp_ms:
                 record = msgspec.structs.replace(record, timestamp_ms=at)
@@ -217,12 +219,13 @@ class StateCall:
             # An effect whose ``changes`` is None tells the step that the record is behind the watermark.
             if returned is LATE:
                 effect = Effect()
-                effect.changes = None
+                effect.changes = effect.pending = None
                 effect.ran_user_code = False
                 return effect
-            effect = self._effect_of(returned, record)
+            effect = self.effect_of(returned, record)
 
         effect.changes = scope.changes
+        effect.pending = scope.pending
         effect.ran_user_code = scope.ran_user_code
         return effect
 
@@ -243,7 +246,7 @@ class StateCall:
             scope.changes[address] = None if value is None else b" " + value
         return returned
 
-    def _effect_of(self, returned: Any, record: Record) -> Effect:
+    def effect_of(self, returned: Any, record: Record) -> Effect:
         """Convert what the operator or the user's function has returned for a record to an Effect.
 
         An Effect is a list of outputs. The caller adds the call's changes to the state.
@@ -253,11 +256,11 @@ class StateCall:
         if type(returned) is Effect:
             return returned
         # The usual case, so it takes a shortcut.
-        if type(returned) is bytes and self._converter.passes_bytes_unchanged:
+        if type(returned) is bytes and self.converter.passes_bytes_unchanged:
             time = None if self._event_time is None else record.timestamp_ms
             return Effect((Output(returned, record.key, None, (), None, time),))
 
-        outputs = self._converter.outputs_of(returned, record)
+        outputs = self.converter.outputs_of(returned, record)
         if self._event_time is None:
             return Effect(outputs)
 

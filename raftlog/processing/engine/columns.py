@@ -4,50 +4,118 @@ in bulk.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
+from functools import cached_property
+from itertools import accumulate, chain
+from typing import Any, Final
 
 import msgspec
 
 from raftlog import serde as serdes
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, InvalidField
+from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stored_state.layout import WATERMARK_HEADER
 from raftlog.record.fields import PARSE_ERRORS, Field, FieldReader
+from raftlog.record.lazy_records import Piece, Raw
 from raftlog.record.time_field import TimeField, are_milliseconds
 from raftlog.record.types import Record
+from raftlog.util.lazy_numpy import np
 
 
-@dataclass(slots=True)
 class Columns:
-    """Consecutive records of one partition, parsed into columns.
+    """Consecutive records of one partition. ``times``, and each list in ``fields``, has an element for each.
 
-    ``keys``, ``values``, ``times`` and each list in ``fields`` have one element for each record.
+    Args:
+        first: the number of records that had left the input before these.
     """
 
-    records: list[Record]
-    keys: list[Any]
-    values: list[Any]
-    times: list[int]
-    fields: list[list[Any]]
-    """A column for each field that the parser was given."""
-    irregular: list[int]
-    """The sorted positions of the records that lack a key, have invalid fields, or hold watermarks."""
-    value_bytes_max: int
-    """The size of the longest value."""
+    def __init__(self, pieces: list[Piece | list[Record]], first: int, field_count: int) -> None:
+        self.pieces: Final = pieces
+        self.first: Final = first
+        self.keys: Final[list[Any]] = []
+        """The records' keys, if the stage has state."""
+        self.times: Any = None
+        self.fields: Final[list[list[Any]]] = [[] for _ in range(field_count)]
+        self.irregular: list[int] = []
+        """The sorted positions of the records that lack a key, have invalid fields, or hold watermarks."""
+        self._starts = [0, *accumulate(map(len, pieces))]
 
-    def position_of(self, record: Record) -> int:
-        """Return the index of a record in ``records``, or ``len(records)`` if it comes after all of them."""
-        return _position_in(self.records, record)
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def record(self, position: int) -> Record:
+        """Return the record at this position."""
+        index = bisect_right(self._starts, position) - 1
+        record: Record = self.pieces[index][position - self._starts[index]]
+        return record
+
+    @cached_property
+    def records(self) -> list[Record]:
+        """All records. Creating them together is several times as fast as calling :meth:`record` for each."""
+        return list(
+            chain.from_iterable(each if isinstance(each, list) else each.records() for each in self.pieces)
+        )
+
+    def add_irregular(self, positions: Iterable[int]) -> None:
+        """Mark records as irregular."""
+        self.irregular = sorted({*self.irregular, *positions})
 
     def next_irregular(self, start: int) -> int:
-        """Return the position of the next record from ``start`` on that cannot be processed in bulk, or the
-        number of records if there is none.
-        """
+        """Return the position of the next irregular record from ``start`` on, or the number of records."""
         index = bisect_left(self.irregular, start)
-        return self.irregular[index] if index < len(self.irregular) else len(self.records)
+        return self.irregular[index] if index < len(self.irregular) else len(self)
+
+    def longer_than(self, size: int) -> list[int]:
+        """Return the positions of the records whose key and value are larger than this together."""
+        return [
+            position
+            for piece, start in zip(self.pieces, self._starts, strict=False)
+            if isinstance(piece, list) or len(piece.data) > size
+            for position, record in enumerate(piece, start)
+            if len(record.key or b"") + len(record.value or b"") > size
+        ]
+
+
+class Run:
+    """The records from ``start`` on of some columns, up to ``stop`` or the first unusual time."""
+
+    def __init__(
+        self, columns: Columns, start: int, stop: int, part: PartitionState, now_ms: int, time_max: int
+    ) -> None:
+        watermarks = part.inputs[0].clock.watermarks_met(columns.times[start:stop], now_ms, time_max)
+        rows = slice(start, start + len(watermarks))
+        is_whole = len(watermarks) == len(columns)
+
+        self._columns = columns
+        self._start = start
+        self.remaining: Final = len(columns) - start
+        """How many parsed records there are from the run's start on."""
+        self.watermarks: Final = np.maximum(watermarks, part.watermark)
+        """An array with the partition's watermark just before each record."""
+        self.times: Final = columns.times[rows]
+        self.keys: Final = columns.keys if is_whole else columns.keys[rows]
+        self.fields: Final = columns.fields if is_whole else [column[rows] for column in columns.fields]
+
+    def __len__(self) -> int:
+        return len(self.times)
+
+    def record(self, position: int) -> Record:
+        """Return the record at this position of the run."""
+        return self._columns.record(self._start + position)
+
+    def records(self) -> list[Record]:
+        """Return all records of the run."""
+        return self._columns.records[self._start : self._start + len(self)]
+
+    def finish(self, part: PartitionState) -> None:
+        """Advance the watermark and the input's offset, as one call for each record would have done."""
+        source = part.inputs[0]
+        part.note_time(source, int(self.times.max()))
+        source.clock.note_run(self.times)
+        source.pass_records(len(self))
 
 
 class ColumnParser:
@@ -104,65 +172,70 @@ class ColumnParser:
         # Without a row type, the fields cannot be decoded in one pass.
         return None if parser._reader.row_type is None else parser
 
-    def parse(self, records: list[Record]) -> Columns:
-        """Return the columns of these records.
+    def parse(self, pieces: list[Piece | list[Record]], first: int) -> Columns:
+        """Return the columns of these records. One that cannot be processed in bulk is *irregular*."""
+        columns = Columns(pieces, first, len(self._paths))
+        times = []
+        irregular = []
+        start = 0
+        for piece in pieces:
+            failed: set[int] = set()
+            rows, timestamps = self._rows_of(piece, columns.keys, failed)
+            times.append(timestamps if self._time is None else self._event_times(self._time, rows, failed))
+            for column, path in zip(columns.fields, self._paths, strict=True):
+                column += self._reader.column(rows, path, are_complete=not failed)
+            irregular += [start + position for position in failed]
+            start += len(piece)
 
-        A record that cannot be processed in bulk still has its position in each column, and is listed as
-        *irregular*.
-        """
-        keys = [record.key for record in records]
-        values = [record.value for record in records]
-        irregular = self._watermarks_and_keyless(records, keys)
+        if not all(columns.keys):
+            irregular += [position for position, key in enumerate(columns.keys) if key is None]
+        columns.times = np.concatenate(times)
+        columns.add_irregular(irregular)
+        return columns
 
+    def _rows_of(
+        self, piece: Piece | list[Record], keys: list[Any], failed: set[int]
+    ) -> tuple[list[Any], Any]:
+        """Return the decoded values and the timestamps of a piece, and append its keys if they are needed."""
+        decode = self._decode
+        needs_keys = self._needs_keys
         rows: list[Any] = []
-        longest = 0
-        # There is no decoder if nothing is needed from the values. Values that cannot be decoded are added to
-        # ``irregular``.
-        if self._decode is not None:
-            longest = max(set(map(len, filter(None, values))), default=0)
-            rows = _convert_all(self._decode, values, PARSE_ERRORS, irregular)
+        deltas: list[int] = []
+        if isinstance(piece, list):
+            source: Any = nullcontext(
+                [Raw(each.timestamp_ms, each.key, each.value, each.headers) for each in piece]
+            )
+        else:
+            source = piece.parser()
 
-        times = self._event_times(records, rows, irregular)
-        fields = [self._reader.column(rows, path) for path in self._paths]
-        return Columns(
-            records=records,
-            keys=keys,
-            values=values,
-            times=times,
-            fields=fields,
-            irregular=sorted(irregular),
-            value_bytes_max=longest,
-        )
+        with source as raws:
+            for raw in raws:  # This is the only loop in Python over all records.
+                deltas.append(raw.timestamp or 0)
+                if needs_keys:
+                    keys.append(raw.key)
+                try:
+                    if raw.headers and raw.headers[0][0] == WATERMARK_HEADER:
+                        raise ValueError
+                    if decode is not None:
+                        rows.append(decode(raw.value))
+                except PARSE_ERRORS:
+                    failed.add(len(deltas) - 1)
+                    rows.append(None)
+                    if isinstance(piece, Piece):
+                        piece.keep(len(deltas) - 1, raw)
 
-    def _watermarks_and_keyless(self, records: list[Record], keys: list[Any]) -> set[int]:
-        """Return the positions of the watermark records, and of the records that lack a required key."""
-        watermarks = [
-            record for record in records if record.headers and record.headers[0][0] == WATERMARK_HEADER
-        ]
-        positions = {_position_in(records, record) for record in watermarks}
+        timestamps = np.fromiter(deltas, np.int64, len(deltas))
+        if isinstance(piece, Piece):
+            timestamps += piece.first_timestamps[piece.start : piece.stop]
+        return rows, timestamps
 
-        if self._needs_keys and not all(keys):
-            # Counting is faster than searching, so search only if the watermarks do not explain every
-            # missing key.
-            keyless_watermarks = sum(record.key is None for record in watermarks)
-            if keys.count(None) > keyless_watermarks:
-                positions.update(at for at, key in enumerate(keys) if key is None)
-        return positions
-
-    def _event_times(self, records: list[Record], rows: list[Any], irregular: set[int]) -> list[int]:
-        """Return each record's time in milliseconds. Add the positions of invalid times to ``irregular``."""
-        if self._time is None:
-            return [record.timestamp_ms for record in records]
-
-        times = self._reader.column(rows, self._time.field.path)
-        present = [at for at in times if at is not None] if irregular else times
-        if set(map(type, present)) == {int} and are_milliseconds(min(present), max(present)):
-            return times
-        return _convert_all(self._time.to_ms, times, (InvalidField, TypeError), irregular)
-
-
-def _position_in(records: list[Record], record: Record) -> int:
-    return bisect_left(records, record.offset, key=lambda other: other.offset)
+    def _event_times(self, time: TimeField, rows: list[Any], failed: set[int]) -> Any:
+        """Return an array of the records' times, in which the invalid ones are -1 and added to ``failed``."""
+        times = self._reader.column(rows, time.field.path, are_complete=not failed)
+        if set(map(type, times)) != {int} or not are_milliseconds(min(times), max(times)) or min(times) < 0:
+            converted = _convert_all(time.to_ms, times, (InvalidField, TypeError), failed)
+            times = [-1 if at is None or at < 0 else at for at in converted]
+        return np.fromiter(times, np.int64, len(times))
 
 
 def _convert_all(

@@ -8,12 +8,14 @@ One item holds the outputs of the whole run as lists (``OutputRun``), which the 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from raftlog.client.producer.headers import HEADER_BYTES
+from raftlog.processing.engine.columns import Run
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.item import Item, OutputRun
+from raftlog.processing.item import OutputRun
 from raftlog.record.encoding import encode_group_key
 from raftlog.record.types import Headers
 
@@ -21,50 +23,32 @@ if TYPE_CHECKING:
     from raftlog.processing.engine.step import Step
 
 
-def copy_run(step: Step, part: PartitionState) -> bool:
-    """Rekey as many waiting records as possible at once, and return whether there was at least one."""
-    # The records from ``start`` to ``stop`` have all been parsed successfully.
-    regular_run = step.columns(part)
-    if regular_run is None:
-        return False
-    columns, start, stop = regular_run
+def copy_run(step: Step, part: PartitionState, run: Run, key_count: int) -> bool:
+    """Rekey a run by its first ``key_count`` fields, and return whether that was possible."""
+    copies = copies_of(step, part, run, key_count, range(len(run)))
+    if copies is not None:
+        run.finish(part)
+        step.add_run(part, len(run), copies)
+    return copies is not None
 
-    source = part.inputs[0]
-    times = columns.times
-    # End the run before the first time that is invalid or may be an outlier.
-    time_max = step.time_max(source)
-    for position in range(start, stop):
-        if not 0 <= times[position] <= time_max:
-            stop = position
-            break
-    if stop == start:
-        return False
 
-    records = columns.records[start:stop]
-    keys = _keys_of([column[start:stop] for column in columns.fields])
+def copies_of(
+    step: Step, part: PartitionState, run: Run, key_count: int, positions: Sequence[int]
+) -> OutputRun | None:
+    """Return the outputs for a run's records at these positions, or None if one may be too large."""
+    records = run.records() if len(positions) == len(run) else list(map(run.record, positions))
+    keys = keys_of([[column[at] for at in positions] for column in run.fields[:key_count]])
+    values = [record.value for record in records]
     headers = [record.headers for record in records]
-    longest = columns.value_bytes_max + max(map(len, keys)) + _bytes_max_of(headers)
+    longest = max(map(len, values)) + max(map(len, keys)) + _bytes_max_of(headers)
     if longest > step.call.output_bytes_max:
-        # An output may be too large for the sink, so these records get the check of each single output.
-        step.no_bulk_until_offset[part] = records[-1].offset
-        return False
-
-    run = OutputRun(
-        values=columns.values[start:stop],
-        keys=keys,
-        times=times[start:stop],
-        headers=headers,
-        longest=longest,
-    )
-    # Advance the watermark and the input's offset, as one call for each record would have done.
-    part.note_time(source, max(run.times))
-    source.clock.note_run(run.times)
-    source.pass_records(len(run))
-    step.add(Item(records[-1], outputs=run, size=len(run)), len(run))
-    return True
+        step.leave_to_single_calls(part, run)
+        return None
+    times = run.times if len(positions) == len(run) else run.times[positions]
+    return OutputRun(values, keys, times.tolist(), headers, longest)
 
 
-def _keys_of(fields: list[list[Any]]) -> list[bytes]:
+def keys_of(fields: Sequence[Sequence[Any]]) -> list[bytes]:
     """Return the new key of each record, by applying :func:`encode_group_key` to its fields."""
     if len(fields) == 1:
         if (types := set(map(type, fields[0]))) == {str}:

@@ -58,7 +58,8 @@ class PlainFunction(Operator):
 
     def consume_run(self, step: Step, part: PartitionState) -> bool:
         """Rekey a run of records for a ``regroup`` by fields."""
-        return copy_run(step, part)
+        run = step.next_run(part)
+        return run is not None and copy_run(step, part, run, len(run.fields))
 
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> None:
         """Ignore a timer that an earlier function with state has left."""
@@ -177,6 +178,8 @@ def operator_for(work: Work, function: Callable[..., Any]) -> Operator:
     """
     if isinstance(function, Operator):
         return function
+    if isinstance(work.operator, Operator):
+        return work.operator
     time = work.config.event_time
     if work.config.state is None:
         return PlainFunction(function, forwards=time is not None and time.forward)

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
-from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidRecord, RecordTooLarge
+from raftlog.processing.engine.columns import ColumnParser, Columns
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.stored_state.layout import SLOTS_FORMAT, address_of, is_watermark, timer_of, value_of
-from raftlog.processing.stored_state.store import Store
+from raftlog.processing.item import Item
+from raftlog.processing.stored_state.layout import (
+    SLOTS_FORMAT,
+    BlockHeader,
+    address_of,
+    is_watermark,
+    timer_of,
+    value_of,
+)
 from raftlog.record.fields import Field
 from raftlog.record.types import Record
 from raftlog.stateful import NEVER, KeyState, State
@@ -42,8 +49,10 @@ def age(step: Step, source: Input) -> int:
 class Effect(list[Output]):
     """The outputs of a call, together with the entries that it changes."""
 
-    __slots__ = ("changes", "ran_user_code")
+    __slots__ = ("changes", "pending", "ran_user_code")
     ran_user_code: bool
+    pending: Any
+    """What to pass to :meth:`Operator.apply` if the call succeeds, or None."""
     changes: dict[bytes, bytes | None] | None
     """The new entry of each address, or None if the record was late."""
     value: bytes | None = None
@@ -79,7 +88,7 @@ class Scope(Effect):
         self.ran_user_code = True
         """Whether a success of this call shows the failure policy that the user's code works."""
         self.changes = {}
-        self.value = None
+        self.value = self.pending = None
         self.bytes_max = bytes_max
 
     def get(self, slot: bytes) -> bytes | None:
@@ -123,29 +132,16 @@ class Scope(Effect):
         self.changes[address_of(self.key, slot)] = None
 
 
-class EntryCache(Protocol):
-    """Keeps parts of large entries decoded between the calls of a step. See ``held_sets``."""
-
-    def hold(self, store: Store, key: bytes, at: int) -> None:
-        """Take over the large parts of the entries that the call for a record will read."""
-
-    def size_error(self, effect: Effect | Raised, bytes_max: int) -> RecordTooLarge | None:
-        """Return an error if a call has made an entry too large, counting its cached parts."""
-
-    def write_back(self) -> None:
-        """Make the entries whole again."""
-
-
 class Operator(ABC):
     """Turns the records and timers of a key into outputs and changes of its entries.
 
-    An operator keeps nothing between calls except through the :class:`Scope`, because any call may be
-    repeated or discarded. Its methods return what the function of ``log.process`` may return.
+    :meth:`on_record` and :meth:`on_timer` may run user code, and return what the function of ``log.process``
+    may return. Any such call may be repeated or discarded, so it changes nothing but its :class:`Scope`. An
+    operator with shared entries leaves the change to :meth:`apply`.
 
-    :meth:`on_record` and :meth:`on_timer` define what an operator does. It may also have *shortcuts*,
-    :meth:`consume_run` and :meth:`fire_run`, which process a *run* of consecutive records or timers faster.
-    A shortcut changes the partition itself, and adds its items to the step. It must commit the same bytes as
-    one call for each record and timer, and stops before anything unusual, which then gets such a call.
+    :meth:`consume_run` and :meth:`fire_run` process a *run* of consecutive records or timers. They change the
+    partition themselves, and add their items to the step. They must give the same results as one call for
+    each record and timer, and stop before anything unusual, which then gets such a call.
     """
 
     newest_format = SLOTS_FORMAT
@@ -174,6 +170,8 @@ class Operator(ABC):
     """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
     operator implements :meth:`delete_row` (see ``table_rebuild``).
     """
+    window_identity: str | None = None
+    """For a ``regroup`` that may aggregate its records, the identity of the window that reads them."""
     batches_results = False
     """Whether the outputs of records are early results, of which a commit writes only the latest."""
 
@@ -217,9 +215,22 @@ class Operator(ABC):
         """The fields that :meth:`consume_run` reads from ``Step.columns``, or None if it reads no columns."""
         return None
 
-    def new_cache(self) -> EntryCache | None:
-        """Return an empty cache for this thread's next calls, if the operator needs one."""
-        return None
+    def parses_runs(self, work: Work) -> bool:
+        """Return whether the records are parsed in bulk, given the arguments of ``log.process``."""
+        return ColumnParser.of(self.run_fields, work) is not None
+
+    def unusual_in(self, columns: Columns, bytes_max: int) -> Iterable[int]:
+        """Return the positions of the records that :meth:`on_record` may reject, although they were
+        parsed.
+        """
+        return ()
+
+    def changes_since(self, identity: str) -> list[str]:
+        """Return warnings about changes that affect the results, given the identity that the state has."""
+        return []
+
+    def upgrade(self, part: PartitionState, bytes_max: int) -> None:  # noqa: B027  see newest_format
+        """Convert a partition's entries to ``newest_format``, before its first record or timer."""
 
     def slowness(self) -> str | None:
         """Return a warning if the operator is avoidably slow."""
@@ -236,20 +247,36 @@ class Operator(ABC):
     def on_timer(self, scope: Scope, slot: bytes, at: int) -> Any:
         """Process a timer. If the call does not write the entry, the engine clears the timer."""
 
+    def apply(self, step: Step, part: PartitionState, item: Item[Record], pending: Any) -> Any:
+        """Finish a call that has set ``scope.pending``, without running user code.
+
+        Return None, or outputs to replace those of the call, or a ``Raised`` if the record must fail.
+        """
+        return None
+
+    def add_block(self, step: Step, part: PartitionState, header: BlockHeader, data: bytes) -> bool:
+        """Add a block from the previous stage, and return whether the operator can use it."""
+        return False
+
     def next_input(self, step: Step, part: PartitionState) -> Input:
         """Return the input whose first record comes next. By default, that is the oldest record."""
         ready = (source for source in part.inputs if source.waiting)
         return min(ready, key=lambda source: age(step, source))
 
     def consume_run(self, step: Step, part: PartitionState) -> bool:
-        """Process up to ``step.count_max`` of the next records, and return whether there was at least one.
+        """Process up to ``step.remaining_count`` of the next records, and return whether there was at least
+        one.
 
         The step calls this only while no timer is due, and no record is a retried dead letter.
         """
         return False
 
     def fire_run(self, step: Step, part: PartitionState) -> bool:
-        """Process up to ``step.count_max`` of the due timers, and return whether there was at least one."""
+        """Process up to ``step.remaining_count`` due timers, and return whether there was at least one.
+
+        Only this method receives the timers of shared entries. Unless ``step.allows_shortcuts``, it must turn
+        those into timers of single keys, and leave all others alone.
+        """
         return False
 
     def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
@@ -266,11 +293,8 @@ class Operator(ABC):
         """Return whether to report a record behind the watermark as late, although it was applied."""
         return False
 
-    def delete_row(self, scope: Scope, tombstone: Record) -> bool:
-        """Delete the table row for a tombstone's key, and return whether such a row existed.
-
-        An implementation must not run user code.
-        """
+    def delete_row(self, part: PartitionState, key: bytes, at: int, offset: int) -> bool:
+        """Delete a key's row from the table at this time, and return whether such a row existed."""
         return False
 
     def on_failed_timer(self, scope: Scope, slot: bytes) -> None:

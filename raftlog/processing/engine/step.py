@@ -12,10 +12,9 @@ shortcut (see :class:`~.operator.Operator`), for which it has the methods in the
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import islice
 from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
@@ -26,18 +25,21 @@ from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.engine.call import StateCall
-from raftlog.processing.engine.columns import Columns
+from raftlog.processing.engine.columns import Columns, Run
 from raftlog.processing.engine.early_results import keep_latest
-from raftlog.processing.engine.operator import Effect, EntryCache
+from raftlog.processing.engine.operator import Effect
 from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item, call_id
-from raftlog.processing.stored_state.layout import KEY_PREFIX, forwarded_in, is_watermark
+from raftlog.processing.stored_state.layout import KEY_PREFIX, block_header_in, forwarded_in, is_watermark
 from raftlog.record.pipeline_layout import late_topic_of
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
+
+RUN_RECORDS_MIN: Final = 8
+"""Fewer waiting records than this are cheaper to process one at a time than as a run."""
 
 
 class FailureHandler(Protocol):
@@ -98,16 +100,15 @@ class Step:
         """For each partition, how many changed entries shortcuts have added to the next commit with items
         that stand for many records or timers.
         """
-        self.no_bulk_until_offset: Final[dict[PartitionState, int]] = {}
-        """For each partition, the offset up to which :meth:`columns` offers no records. A shortcut sets it
-        after a failure that its next attempt would repeat.
-        """
         self.fires_in_bulk = True
-        """Cleared by a shortcut that has failed to fire many timers at once, for the same reason."""
+        """Cleared by a shortcut that has failed to fire many timers at once, and would fail again."""
 
         self._columns: dict[PartitionState, Columns] = {}
+        self._single_until_offset: dict[PartitionState, int] = {}
         self._operator = call.operator
-        self._cache: EntryCache | None = None
+        self._run_records_max = config.batch_records
+        """How many records to examine for the next run. It shrinks if runs keep ending at unusual times."""
+        self._part: PartitionState | None = None
         self._failures = failures
         self._skipped = failures.skipped
         self._resumable: Item[Record] | None = None
@@ -154,7 +155,6 @@ class Step:
         self.failure = self._resumable = None
         self.is_extracting_time = False
         self.successes = 0
-        self._cache = self._operator.new_cache()
 
         is_abandoned = False
         try:
@@ -169,14 +169,13 @@ class Step:
         finally:
             # This is needed even after an error, because the work done so far is still committed.
             if not is_abandoned:
-                self.write_back()
+                self.flush()
 
-    def write_back(self) -> None:
-        """Write the operator's cache back to the state. If :meth:`run` is abandoned in a call that hangs, the
-        caller must do this.
-        """
-        if self._cache is not None:
-            self._cache.write_back()
+    def flush(self) -> None:
+        """Flush the operator's buffer. If :meth:`run` is abandoned in a call, the caller must do this."""
+        if self._part is not None and (buffer := self._part.buffer) is not None:
+            self._part.buffer = None
+            buffer.flush()
 
     def take_progress(self) -> bool:
         """Return whether a record or a timer has been processed since the last dead letter or such call."""
@@ -203,6 +202,12 @@ class Step:
         call.warn_if_slow()
         self._current_partition_items = self.items[part]
         self._call_in_partition = partial(call.call, part)
+        self._part = part
+        if part.version < operator.newest_format:
+            # This rewrites the partition's whole state, so leave the other partitions to later transactions.
+            operator.upgrade(part, call.bytes_max)
+            part.version = operator.newest_format
+            part.is_changed = self.is_cut_short = True
 
         # The shortcut for runs of records is not used while retried dead letters are waiting.
         consumes_runs = call.consumes_runs and not any(source.retried_count for source in part.inputs)
@@ -214,14 +219,12 @@ class Step:
         # Due timers come before the next record. For both, first offer the operator its shortcut, which
         # handles many at once. A shortcut is not allowed while an upcoming call has a known outcome.
         while self._remaining_capacity > 0 and self.successes < self._permits and not self.is_cut_short:
-            timer = first_timer(part.watermark)
+            if part.buffer is not None and (part.watermark >= part.buffer.until or not has_next_record()):
+                self.flush()
+                continue
+            timer = first_timer(part.watermark) if part.buffer is None else None
             if timer is not None:
-                if (
-                    call.fires_runs
-                    and skipped.are_all_used
-                    and self._checked is None
-                    and operator.fire_run(self, part)
-                ):
+                if operator.fire_run(self, part):
                     continue
                 item = self._fire(part, *timer)
             elif has_next_record():
@@ -240,7 +243,7 @@ class Step:
                 if item.is_dead:
                     self._count_dead_letter(item)
                 self._current_partition_items.append(item)
-                self._remaining_capacity -= 1
+                self._remaining_capacity -= item.size
         return False
 
     def _count_dead_letter(self, item: Item[Record]) -> None:
@@ -260,21 +263,44 @@ class Step:
         """Return the highest time with which an input's next record is valid, and certainly no outlier."""
         return min(self.call.time_max, source.clock.ordinary_time_max)
 
-    def columns(self, part: PartitionState) -> tuple[Columns, int, int] | None:
-        """Return the waiting records as columns of ``Operator.run_fields``, with the start and the stop of
-        the next regular ones. Return None if the next record must be processed on its own.
+    @property
+    def allows_shortcuts(self) -> bool:
+        """Whether timers may fire in bulk, which they may not while an upcoming call has a known outcome."""
+        return self.call.fires_runs and self._skipped.are_all_used and self._checked is None
+
+    def next_run(self, part: PartitionState) -> Run | None:
+        """Return the next records with the columns of ``Operator.run_fields``, as far as they are valid and
+        no outliers. Return None if the next record must be processed on its own.
         """
-        parser = self.call.parser
-        waiting = part.inputs[0].waiting
-        if parser is None or waiting[0].offset <= self.no_bulk_until_offset.get(part, -1):
+        call = self.call
+        source = part.inputs[0]
+        waiting: Any = source.waiting
+        if call.parser is None or waiting.offset_at(0) <= self._single_until_offset.get(part, -1):
             return None
 
         columns = self._columns.get(part)
-        if columns is None or waiting[0].offset > columns.records[-1].offset:
-            columns = self._columns[part] = parser.parse(list(islice(waiting, self.remaining_count)))
+        if columns is None or waiting.removed >= columns.first + len(columns):
+            if min(len(waiting), self.remaining_count) < RUN_RECORDS_MIN:
+                return None
+            columns = call.parser.parse(list(waiting.pieces(self.remaining_count)), waiting.removed)
+            columns.add_irregular(self._operator.unusual_in(columns, call.bytes_max))
+            self._columns[part] = columns
 
-        start = columns.position_of(waiting[0])
-        return columns, start, min(columns.next_irregular(start), start + self.remaining_count)
+        start = waiting.removed - columns.first
+        stop = min(columns.next_irregular(start), start + min(self.remaining_count, self._run_records_max))
+        if stop == start or not 0 <= columns.times[start] <= call.time_max:
+            return None
+        run = Run(columns, start, stop, part, call.now_ms, call.time_max)
+        self._run_records_max = max(4 * len(run), self._run_records_max * (start + len(run) == stop), 64)
+        return run or None
+
+    def leave_to_single_calls(self, part: PartitionState, run: Run) -> None:
+        """Have a run's records processed one at a time, after a failure that another attempt would repeat."""
+        self._single_until_offset[part] = run.record(len(run) - 1).offset
+
+    def add_run(self, part: PartitionState, count: int, outputs: Sequence[Output] = ()) -> None:
+        """Add an item for this many records that have succeeded together."""
+        self.add(Item(part.stand_in, outputs=outputs, size=count), count)
 
     def add(self, item: Item[Record], successes: int) -> None:
         """Add an item for which this many calls have succeeded."""
@@ -302,6 +328,14 @@ class Step:
             raise _Abandoned
         self.failure = failure
         raise _Paused
+
+    def skip_or_pause(self, failure: Raised) -> None:
+        """Pause like :meth:`pause`, unless the current record can become a dead letter at once. A shortcut
+        must then return, so that the general path skips the record.
+        """
+        if not self._failures.skip_at_once(self.current, failure.error):
+            self.pause(failure)
+        self._skipped.add(self.current)
 
     def time_of(self, source: Input) -> int | Raised:
         """Return the time of an input's first record, or the failure to extract it."""
@@ -366,6 +400,14 @@ class Step:
                 # stop with an error at this record.
                 part.fatal_record = record
                 return None
+        elif record.key is None and (header := block_header_in(record)):
+            # A block must never become a late record or a dead letter, so an unusable one stops the worker.
+            if not self._operator.add_block(self, part, header, record.value or b""):
+                part.fatal_record = record
+                return None
+            part.note_time(source, record.timestamp_ms)
+            item.size = header.count
+            self.successes += header.count
         elif record.key is None and self._has_state:
             keyless = InvalidRecord(
                 "a record needs a key to have state", hint="raftlog.regroup can give it one"
@@ -444,10 +486,6 @@ class Step:
         # The key's state is still in format 1.
         if self._converts_old_format and KEY_PREFIX + key in part.store.entries:
             self._convert_to_new_format(part, key)
-        # Move the large parts of the key's entries into the operator's cache, so that they are not decoded
-        # again for each record.
-        if self._cache is not None:
-            self._cache.hold(part.store, key, at)
         self._call(part, item, at)
 
         if item.is_dead:
@@ -571,7 +609,7 @@ class Step:
 
     def _fail(self, item: Item[Record], failure: Raised) -> None:
         """Make the item a dead letter if the program says so, and otherwise pause the step by raising."""
-        # A timer's dead letter needs the key's state, which is complete only once the cache is written back.
+        # A timer's dead letter needs the key's state, which only a pause adds.
         is_timer = item.kind == "timer"
         if self._is_skipped(item) or (not is_timer and self._failures.skip_at_once(item, failure.error)):
             return
@@ -605,8 +643,12 @@ class Step:
             if effect is None:  # The call was abandoned, as in ``attempt``.
                 raise _Abandoned
 
-        if self._cache is not None and (error := self._cache.size_error(effect, call.bytes_max)):
-            effect = Raised(error)
+        if type(effect) is not Raised and effect.pending is not None:
+            outputs = self._operator.apply(self, part, item, effect.pending)
+            if type(outputs) is Raised:
+                effect = outputs
+            elif outputs:
+                effect += outputs
         if type(effect) is Raised:
             self._fail(item, effect)
             return

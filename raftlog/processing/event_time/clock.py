@@ -16,7 +16,7 @@ Five kinds of evidence reach an :class:`InputClock`:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final
+from typing import Any, Final
 
 from msgspec import UNSET
 
@@ -24,6 +24,7 @@ from raftlog.processing.event_time.idleness import BUFFERED_MS_MAX, Lookup
 from raftlog.processing.event_time.replay import SAMPLE_MAX, Replay
 from raftlog.processing.stored_state.layout import Forwarded, InputProgress
 from raftlog.stateful import FOREVER, NEVER
+from raftlog.util.lazy_numpy import np
 
 JUMP_MS: Final = 3_600_000
 """A record that is more than this far ahead of the records before it may be an outlier."""
@@ -234,32 +235,36 @@ class InputClock:
         self.load_until = 0
 
     # -- runs of records -------------------------------------------------------------------------------------
-    # A shortcut processes many records before it notes any of them. These methods tell it beforehand what
-    # ``note_record`` will do, and so how far the run may go.
 
-    def watermark_after(self, at: int, wall_ms: int) -> int:
-        """Return what the watermark will be after a record with the time ``at``, which is not an outlier."""
-        if self.lateness_ms is None:
-            return self.watermark
-        return max(self.watermark, min(at, wall_ms, self.ceiling_ms) - self.lateness_ms)
+    def watermarks_met(self, times: Any, wall_ms: int, time_max: int) -> Any:
+        """Return what the watermark will be before each of the next records, given their times as an array.
 
-    def ordinary_time_max_after(self, at: int, wall_ms: int) -> int:
-        """Return what :attr:`ordinary_time_max` will be after such a record."""
-        return self.ordinary_time_max + self.watermark_after(at, wall_ms) - self.watermark
-
-    def time_reaching(self, watermark: int, wall_ms: int) -> int:
-        """Return the lowest time with which a record advances the watermark to this value, or FOREVER if no
-        record can do so at present.
+        The result ends before the first record whose time is invalid, or which may be an outlier.
         """
-        if self.lateness_ms is None or watermark + self.lateness_ms > min(wall_ms, self.ceiling_ms):
-            return FOREVER
-        return watermark + self.lateness_ms
+        is_valid = (times >= 0) & (times <= time_max)
+        times = times if is_valid.all() else times[: is_valid.argmin()]
+        watermarks = np.full(len(times), self.watermark)
+        if self.lateness_ms is None:
+            return watermarks
 
-    def note_run(self, times: Sequence[int]) -> None:
-        """Note all times of a run, after :meth:`note_record` has received only the highest one."""
+        newest = np.minimum(np.maximum.accumulate(times[:-1]), min(wall_ms, self.ceiling_ms))
+        np.maximum(watermarks[1:], newest - self.lateness_ms, out=watermarks[1:])
+        may_be_outlier = times - (self.lateness_ms + JUMP_MS) > watermarks
+        # A record is no outlier if the next one is close to it (see ``outliers``).
+        may_be_outlier[:-1] &= times[:-1] - times[1:] > JUMP_MS
+        return (
+            watermarks[: may_be_outlier.argmax()]
+            if may_be_outlier.any() and not self.load_until
+            else watermarks
+        )
+
+    def note_run(self, times: Any) -> None:
+        """Note all times of a run, after :meth:`note_record` has received only the highest
+        one.
+        """
         if self.replay is not None:
             self.replay.times.pop()
-            self.replay.times.extend(times[-SAMPLE_MAX:])
+            self.replay.times.extend(map(int, times[-SAMPLE_MAX:]))
 
     # -- replays ---------------------------------------------------------------------------------------------
 

@@ -9,6 +9,7 @@ from typing import Final
 from raftlog.client.work.runner import Raised
 from raftlog.processing.event_time.clock import InputClock
 from raftlog.processing.stored_state.layout import InputProgress
+from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.types import Record, TopicPartition
 
 
@@ -19,15 +20,22 @@ class Input:
 
     Args:
         is_regrouped: whether an earlier stage of the same pipeline writes the topic.
+        is_lazy: whether the waiting records stay undecoded, because the operator parses them in bulk.
     """
 
     def __init__(
-        self, place: TopicPartition, saved: InputProgress, clock: InputClock, *, is_regrouped: bool
+        self,
+        place: TopicPartition,
+        saved: InputProgress,
+        clock: InputClock,
+        *,
+        is_regrouped: bool,
+        is_lazy: bool = False,
     ) -> None:
         self.place: Final = place
         self.is_regrouped: Final = is_regrouped
         self.clock: Final = clock
-        self.waiting: Final[deque[Record]] = deque()
+        self.waiting: Final[deque[Record] | LazyRecords] = LazyRecords() if is_lazy else deque()
         self.end = 0
         """The high watermark at the latest lookup."""
         self.is_end_known = False
@@ -80,14 +88,10 @@ class Input:
         """Mark the first ``count`` waiting records as processed. None of them may be a retried dead
         letter.
         """
-        waiting = self.waiting
-        self.offset = waiting[count - 1].offset + 1
+        assert isinstance(self.waiting, LazyRecords), "only records that are parsed in bulk pass together"
+        self.offset = self.waiting.offset_at(count - 1) + 1
         self.next_record_time = None
-        if count == len(waiting):
-            waiting.clear()
-        else:
-            for _ in range(count):
-                waiting.popleft()
+        self.waiting.remove(count)
 
     def add_retried(self, records: list[Record]) -> None:
         """Put retried dead letters ahead of the waiting records."""

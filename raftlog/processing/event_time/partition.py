@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
@@ -14,8 +14,6 @@ from raftlog.processing.event_time.clock import InputClock, combined, highest
 from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBound
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.stored_state.layout import (
-    CONVERTED_FORMAT,
-    SLOTS_FORMAT,
     Forwarded,
     InputProgress,
     Progress,
@@ -36,6 +34,7 @@ Such a window comes from a dead letter, so it has no real entry in the state.
 class OperatorTraits(Protocol):
     """The parts of an :class:`~.operator.Operator` that a partition needs."""
 
+    newest_format: int
     is_ordered: bool
     output_delay_ms: int
     timers_have_outputs: bool
@@ -45,6 +44,18 @@ class OperatorTraits(Protocol):
     def expectations(self) -> Mapping[str, str]: ...
 
     def identity_for(self, sources: Sequence[str]) -> str: ...
+
+    def parses_runs(self, work: Work) -> bool: ...
+
+
+class Buffer(Protocol):
+    """Records that a step has processed, but has not put into the state yet. Timers wait for them."""
+
+    until: int
+    """The watermark at which the buffer must be flushed, even if more records are waiting."""
+
+    def flush(self) -> None:
+        """Put the records into the state."""
 
 
 class TimerRecord(Record[bytes], frozen=True, gc=False):
@@ -94,6 +105,7 @@ class PartitionState:
                 saved.inputs[name],
                 _clock_for(work, name),
                 is_regrouped=name in work.regrouped,
+                is_lazy=operator.parses_runs(work),
             )
             for name in work.source
         ]
@@ -102,8 +114,11 @@ class PartitionState:
         self.input_of: Final = {source.place.topic: source for source in self.inputs}.__getitem__
         """Returns the input for a source topic."""
 
+        self.stand_in: Final = self.timer_record(0, b"")
+        """The record of an item that stands for many records or timers."""
+
         self.version = saved.version
-        """The format in which the partition is written."""
+        """The format of the entries. A step upgrades them if it is lower than the operator's."""
         self.watermark = saved.watermark
         self.is_changed = False
         """Whether the next transaction must include this partition, even if it has no outputs."""
@@ -111,10 +126,13 @@ class PartitionState:
         """Whether the current version of the user's function has succeeded in this partition. This is tracked
         only after the program has changed.
         """
-        self.is_converted_in_memory = False
-        """Whether the state was converted to new aggregates in memory, but has not been written back yet. See
-        ``aggregate_change``.
-        """
+        self.is_new = False
+        """Whether the partition had no progress record when it was loaded."""
+        self.blocks_after = FOREVER
+        """A ``regroup`` may aggregate the records whose windows all end after this time."""
+        self.buffer: Buffer | None = None
+        self.index_of_state: Any = None
+        """What the operator has derived from the shared entries. A rollback drops it."""
 
         self._expected_events = frozenset(operator.expectations)
         self.unseen_events: Final = set(self._expected_events).difference(saved.seen)
@@ -164,7 +182,7 @@ class PartitionState:
         """Return a partition that has had no records."""
         inputs = {name: InputProgress("", 0) for name in work.source}
         saved = Progress(
-            version=SLOTS_FORMAT,
+            version=operator.newest_format,
             partitions=index + 1,
             watermark=NEVER,
             inputs=inputs,
@@ -391,16 +409,6 @@ class PartitionState:
 
     # -- transactions ----------------------------------------------------------------------------------------
 
-    @property
-    def needs_rewrite(self) -> bool:
-        """Whether the next transaction must write the partition's whole state, because it was converted to
-        new aggregates and has now changed.
-        """
-        entries = self.store.entries
-        return self.is_converted_in_memory and any(
-            entries.get(address) != old for address, old in self.store.undo.items()
-        )
-
     def progress(self) -> Progress:
         """Return the progress record that the next commit writes for this partition.
 
@@ -412,23 +420,19 @@ class PartitionState:
             for source in self.inputs
         }
         watermark = self.saved.watermark if event_time is None else self.watermark
-        # After a change of aggregates, the state is converted in memory only. The first commit that changes
-        # it rewrites all of it, and only that commit stores the new identity and format version.
-        commit_rewrites = self.needs_rewrite
-        identity = (
-            self.saved.identity if self.is_converted_in_memory and not commit_rewrites else self._identity
-        )
+        # Entries in an earlier format can be read only with the identity under which they were written.
+        is_upgraded = self.version >= self._operator.newest_format
 
         return replace(
             self.saved,
-            version=max(self.version, CONVERTED_FORMAT) if commit_rewrites else self.version,
+            version=self.version,
             watermark=watermark,
             inputs=inputs,
-            identity=identity,
+            identity=self._identity if is_upgraded else self.saved.identity,
             seen=sorted(self._expected_events - self.unseen_events),
             # ``former`` lets the program's previous version reuse the state after a failed deploy. It is
-            # dropped once the new version has succeeded here, or has rewritten the state.
-            former=UNSET if self.has_succeeded or commit_rewrites else self.saved.former,
+            # dropped once the new version has succeeded here.
+            former=UNSET if self.has_succeeded else self.saved.former,
             is_drained=self.is_drained,
             has_timers=self.store.first_timer(FOREVER) is not None,
             is_idle=event_time is not None and event_time.forward and self.is_idle,
@@ -447,13 +451,13 @@ class PartitionState:
         self.saved = progress
         self.is_changed = False
         self.late = None
-        self.version = max(self.version, progress.version)
-        self.is_converted_in_memory &= progress.identity != self._identity
         self.store.clear_undo()
 
     def roll_back(self) -> None:
         """Return to the last committed state, including its timers and watermarks."""
         self.store.roll_back()
+        self.index_of_state = None
+        self.version = self.saved.version
         self.watermark = self.saved.watermark
         self.fatal_record = None
         self.has_ended = False

@@ -23,18 +23,21 @@ from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMi
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest
 from raftlog.processing.engine.function import FUNCTION
+from raftlog.processing.growth.cutting import cut_block_record, cut_entry
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
 from raftlog.processing.planning.internal_topics import Offsets, offsets_at
 from raftlog.processing.stateful_stage.topic import progress_by_partition, read_batches
 from raftlog.processing.stored_state.layout import (
+    GROWTH_FORMAT,
     MOVED_HEADER,
-    PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
+    SHARED_PREFIX,
     WATERMARK_HEADER,
     Forwarded,
     Growth,
     InputProgress,
     Progress,
+    block_header_in,
     is_watermark,
     split_address,
 )
@@ -198,7 +201,7 @@ class Mover:
             # from the start, where the originals of the moved records are.
             inputs = {topic.name: InputProgress(topic.topic_id.hex(), 0) for topic in self._sources}
             never_run = Progress(
-                version=PANES_AND_GROWTH_FORMAT,
+                version=GROWTH_FORMAT,
                 partitions=move.former,
                 watermark=NEVER,
                 inputs=inputs,
@@ -269,7 +272,7 @@ class Mover:
 
             # The phases are cleared just before the move's last transaction.
             growth = Growth(former, is_finished=not self._phases)
-            version = max(parent.version, PANES_AND_GROWTH_FORMAT)
+            version = max(parent.version, GROWTH_FORMAT)
             progress = replace(parent, version=version, partitions=target, inputs=inputs, growth=growth)
             if index >= former:  # the counts of all partitions are summed
                 progress.late = msgspec.UNSET
@@ -370,6 +373,11 @@ class Mover:
             if record.headers == _BOUNDARY:
                 self._phases[place] = COPIED
                 break
+            if header := block_header_in(record):
+                destinations_of = partial(self._destinations, parent=place.partition)
+                for index, value, headers in cut_block_record(record, header, destinations_of):
+                    copies[index].append((value, None, record.timestamp_ms, headers))
+                continue
             if is_watermark(record):
                 # A watermark applies to all keys. One with a value is a start record (``stage_start``),
                 # which is valid only at the beginning of its topic, and so is not copied.
@@ -403,9 +411,12 @@ class Mover:
         assert self._state is not None, "only a stage with a state topic has progress records"
         name = self._state.name
         entries = await self._read_entries(TopicPartition(name, parent))
-        addresses = list(entries)
         # A function's state has no slots, even if one of its keys happens to begin like a slot's address.
         has_slots = self._parent_progress[parent].identity != FUNCTION
+        if has_slots:
+            shared = {at: entries.pop(at) for at in list(entries) if at.startswith(SHARED_PREFIX)}
+            await self._cut_shared_entries(name, parent, shared)
+        addresses = list(entries)
 
         for chunk in _in_chunks([len(address) + len(entry) for address, entry in entries.items()]):
             moved = defaultdict[int, list[bytes]](list)
@@ -423,6 +434,25 @@ class Mover:
                 for child, child_addresses in moved.items():
                     await self._send_moved_entries(name, parent, child, child_addresses, entries)
                 await self._send_progress([parent, *moved])
+
+    async def _cut_shared_entries(self, topic: str, parent: int, entries: dict[bytes, bytes]) -> None:
+        """Give each child its keys' share of these entries, and leave the rest in the parent."""
+        partitions = self._parent_and_children(parent)
+        addresses = list(entries)
+        for chunk in _in_chunks([len(entry) for entry in entries.values()]):
+            shares = defaultdict[int, dict[bytes, bytes | None]](dict)
+            for address in addresses[chunk]:
+                cut = cut_entry(
+                    address, entries[address], partitions, partial(self._destinations, parent=parent)
+                )
+                for index, share in ({parent: None} | cut).items():
+                    shares[index][address] = share
+            self._records_handled += len(addresses[chunk])
+
+            async with self._transaction():
+                for index, own in shares.items():
+                    await self._producer.send_batch(topic, list(own.values()), list(own), index)
+                await self._send_progress(shares)
 
     async def _send_moved_entries(
         self, topic: str, parent: int, child: int, addresses: list[bytes], entries: dict[bytes, bytes]

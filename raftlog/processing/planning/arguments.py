@@ -18,6 +18,7 @@ from raftlog.errors import ConfigError, WorkerDied
 from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.operator import Operator
+from raftlog.processing.joins.operators import Join
 from raftlog.processing.windows.named_windows import BATCH_RECORDS, NamedWindows
 from raftlog.processing.windows.window_operators import FixedWindows, Window
 from raftlog.record.pipeline_layout import pipeline_of_stage
@@ -145,9 +146,9 @@ def _config_for(fn: object, given: Mapping[str, Any]) -> ProcessConfig:
         settings = _with_operator_state(settings, fn)
     config = ProcessConfig(**settings)
 
-    # Named aggregates and a ``regroup`` by fields process many records at once, so they get larger batches.
+    # These operators process many records at once, so they get larger batches.
     is_regroup_by_fields = isinstance(fn, CopyRecord) and bool(fn.fields)
-    processes_in_bulk = isinstance(fn, NamedWindows) or (is_regroup_by_fields and config.is_stateful)
+    processes_in_bulk = isinstance(fn, NamedWindows | Join) or (is_regroup_by_fields and config.is_stateful)
     if processes_in_bulk and "batch_records" not in given:
         config = _with_default_batch_records(config, BATCH_RECORDS)
     return config
@@ -176,11 +177,11 @@ def _silence_bound(fn: object, config: ProcessConfig) -> tuple[int, int, str | N
     # A later stage may have windows of its own, which a forwarded watermark has to close too.
     if (
         isinstance(fn, FixedWindows)
-        and fn.is_tumbling
+        and fn.grid.is_tumbling
         and config.event_time
         and not config.event_time.forward
     ):
-        return fn._size_ms, fn._offset_ms, fn._zone, 0
+        return fn.grid.size_ms, fn.grid.offset_ms, fn.grid.zone, 0
     return None
 
 

@@ -25,7 +25,7 @@ from raftlog.client.work.work import Stage, Work
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
 from raftlog.processing.stateful_stage.topic import SEGMENT_BYTES, read_batches
-from raftlog.processing.stored_state.layout import is_watermark
+from raftlog.processing.stored_state.layout import BlockHeader, block_header_in, is_watermark
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.pipeline_layout import state_topic_of
 from raftlog.record.types import Record, TopicPartition
@@ -158,6 +158,15 @@ async def has_records(
             ):
                 return True
     return False
+
+
+async def first_block(cluster: ClusterClient, topic: str, starts: Offsets) -> BlockHeader | None:
+    """Return the header of a block that waits in a topic at or after these offsets, or None if none does."""
+    async with aclosing(_read(cluster, topic, starts, None)) as batches:
+        async for records in batches:
+            for header in filter(None, map(block_header_in, records)):
+                return header
+    return None
 
 
 async def dead_lettered(cluster: ClusterClient, topic: str) -> set[tuple[int, int]]:

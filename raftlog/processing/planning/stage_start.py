@@ -47,6 +47,8 @@ class Start(msgspec.Struct):
     """Whether the stage's dead-letter topic already existed when the stage started. If it did, that topic may
     hold dead letters that have nothing to do with this stage's outputs.
     """
+    window: str | None = None
+    """The identity of the window for which the stage may make blocks, until that window has stored one."""
 
     def offsets_in(self, topic: str) -> Offsets:
         """Return the offsets at which the stage began to read one source topic."""
@@ -62,6 +64,7 @@ async def write_start(cluster: ClusterClient, work: Work, producer: Producer) ->
     # as obsolete. That is wrong for dead letters from before the stage, so record whether any may exist.
     has_dead_letters = await exists(cluster, dead_letter_topic_for(str(work.sink)))
     start = Start(offsets={}, inherited=[], topic_ids={}, has_older_dead_letters=has_dead_letters)
+    start.window = None if work.operator is None else work.operator.window_identity
     reset = RESETS[work.consumer_config().auto_offset_reset]
 
     for name in work.source:
@@ -120,7 +123,9 @@ def _routed_outputs(items: Sequence[Item[Any]]) -> list[Output]:
         for item in items
         if type(item.outputs) is not OutputRun
         for output in item.outputs
-        if (output.topic or output.partition is not None) and not item.is_dead and item.kind != "late"
+        if (output.topic or output.partition is not None)
+        and not item.is_dead
+        and item.kind not in ("late", "blocks")
     ]
 
 

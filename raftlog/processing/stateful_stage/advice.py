@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, StateMismatch
-from raftlog.processing.stored_state.layout import Forwarded, forwarded_in
+from raftlog.processing.stored_state.layout import BlockHeader, Forwarded, forwarded_in
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.commands import shell_command
@@ -85,13 +85,13 @@ class Advice:
             f"give different keys, the results will mix both kinds: {self._start_afresh()}"
         )
 
-    def no_room(self, size: int, bytes_max: int) -> StateMismatch:
-        """Build the error for a window's state that would be too large with the new aggregates."""
+    def unusable_block(self, record: Record, header: BlockHeader) -> StateMismatch:
+        """Build the error for records that a ``regroup`` has aggregated, and that this stage cannot add."""
         return StateMismatch(
-            f"with the new aggregates, the open windows of a key in group {self._group} would have {size} "
-            f"bytes, but the limit is {bytes_max}",
-            hint="replace agg.distinct with agg.approx_distinct, or raise max_message_bytes of "
-            + self._state_topic,
+            f"group {self._group} cannot use offset {record.offset} of {record.topic}[{record.partition}], "
+            f"which holds records that were aggregated for the open windows of {header.window}",
+            hint="if the program has changed, run the version with that window once with until='end'; "
+            f"otherwise {self._start_afresh()}",
         )
 
     def other_clock(self, *, had_event_time: bool) -> StateMismatch:

@@ -68,15 +68,15 @@ class Commit:
         self.promises: Final = promises
         self.late: Final = sum((part.late for part in parts if part.late), LateRecords())
         self._progress = {part: part.progress() for part in parts}
+        for part, progress in self._progress.items():
+            if part in promises and progress.promised is not msgspec.UNSET:
+                progress.promised = max(progress.promised, promises[part].limit)
 
     async def send_state(self, producer: Producer, topic: str) -> None:
         """Send each partition's changed entries, followed by its progress."""
         for part, progress in self._progress.items():
             entries = part.store.entries
             addresses = [address for address, old in part.store.undo.items() if entries.get(address) != old]
-            if part.needs_rewrite:
-                addresses = [*entries, *(address for address in addresses if address not in entries)]
-
             values = [*map(entries.get, addresses), msgspec.json.encode(progress)]
             await producer.send_batch(topic, values, [*addresses, PROGRESS_KEY], part.index)
 

@@ -9,11 +9,12 @@ from __future__ import annotations
 import logging
 import math
 import zlib
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 from itertools import permutations
 from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
+from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.partitioner import murmur2
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record
@@ -59,7 +60,7 @@ class KeyCheck:
         self._samples_left: dict[str, int] = {}
         self._round_ends_at = -math.inf
 
-    def sample(self, records: Sequence[Record], partitions: int, now: float) -> None:
+    def sample(self, records: list[Record] | LazyRecords, partitions: int, now: float) -> None:
         """Sample the keys of these records, which all come from one partition. ``partitions`` is the topic's
         partition count.
         """
@@ -85,11 +86,11 @@ class KeyCheck:
         if problem:
             self._report(problem)
 
-    def _add_samples(self, topic: str, records: Sequence[Record]) -> None:
+    def _add_samples(self, topic: str, records: list[Record] | LazyRecords) -> None:
         """Remember the partitions and hashes of a few evenly spaced keys."""
         samples = self._samples[topic]
         stride = math.ceil(len(records) / _RECORDS_PER_POLL)
-        for record in records[::stride]:
+        for record in map(records.__getitem__, range(0, len(records), stride)):
             self._samples_left[topic] -= 1
             if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
                 samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))

@@ -7,6 +7,7 @@ import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
+from itertools import chain
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -30,6 +31,7 @@ from raftlog.processing.stateful_stage.peers import Peers
 from raftlog.processing.stateful_stage.table_rebuild import TableRebuilds
 from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state.layout import is_watermark
+from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.types import Record, TopicPartition
 from raftlog.stateful import FOREVER, NEVER
 
@@ -112,6 +114,7 @@ class OwnedPartitions:
             work.drains and follows_upstream and len(work.regrouped) < len(work.source)
         )
 
+        self._is_lazy = topic.operator.parses_runs(work)
         self._peers = Peers(work, topic, parts)
         self._key_check = KeyCheck(work, calls.report.note_scattered_keys)
         self._consumer: Consumer
@@ -332,15 +335,17 @@ class OwnedPartitions:
         self._peers.align(self._cluster.runtime.wall_ms())
         self._pause_and_resume()
 
-        records = await self._reader.poll(self._work.config.batch_records)
-        self.has_backlog = len(records) == self._work.config.batch_records
-        for polled in _by_partition(records):
-            self._deliver(polled)
+        room = self._work.config.batch_records
+        polled = await self._reader.poll(room, is_lazy=self._is_lazy)
+        by_partition = polled if self._is_lazy else list(_by_partition(polled))
+        self.has_backlog = sum(map(len, by_partition)) == room
+        for records in by_partition:
+            self._deliver(records)
 
-        if records:
+        if polled:
             self._calls.changed.set()  # a join may have to poll again before it has work
             self._received_at = self._clock()
-            if not all(map(is_watermark, records)):
+            if not all(map(is_watermark, chain.from_iterable(by_partition))):
                 self._last_activity_ms = self._now_ms()
 
         self._note_passed_offsets()
@@ -360,19 +365,21 @@ class OwnedPartitions:
                     else:
                         core.resume([source.place])
 
-    def _deliver(self, polled: list[Record]) -> None:
+    def _deliver(self, polled: list[Record] | LazyRecords) -> None:
         """Add the polled records of one partition to their input, up to the offset at which the run stops."""
         source = self._parts[polled[0].partition].input_of(polled[0].topic)
         if polled[0].offset < source.offset:
             raise self._state_topic.advice.went_back(source.place)
 
-        if source.stop is not None and polled[-1].offset >= source.stop:
+        last = polled[-1]
+        if source.stop is not None and last.offset >= source.stop:
             polled = [record for record in polled if record.offset < source.stop]
             if not polled:  # Only markers or aborted records were left before the end.
                 return
+            last = polled[-1]
 
         source.receive(polled, self._now_ms())
-        self._mirrors.note_record(polled[-1])
+        self._mirrors.note_record(last)
         self._key_check.sample(polled, self._state_topic.partitions, self._clock())
 
     def _note_passed_offsets(self) -> None:

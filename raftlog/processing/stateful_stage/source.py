@@ -31,8 +31,9 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.forwarding import FORWARD_S, Forwarder
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.item import Item
-from raftlog.processing.joins import Join
+from raftlog.processing.joins.operators import Join
 from raftlog.processing.source_protocol import RejectedOutput
+from raftlog.processing.stateful_stage.block_permit import BlockPermit
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.processing.stateful_stage.drain import GroupDrain
 from raftlog.processing.stateful_stage.expectations import Expectations
@@ -40,10 +41,11 @@ from raftlog.processing.stateful_stage.failures import StateFailures
 from raftlog.processing.stateful_stage.ownership import WIDE_PARTITIONS, OwnedPartitions
 from raftlog.processing.stateful_stage.report import TimeReport
 from raftlog.processing.stateful_stage.topic import StateTopic
-from raftlog.processing.stored_state.layout import Forwarded, is_watermark
+from raftlog.processing.stored_state.layout import Forwarded, block_header_in, is_watermark
 from raftlog.processing.transaction_budget import BULK_SCALE, SHORT_PACE_MS, TransactionBudget
 from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
+from raftlog.stateful import FOREVER
 
 PAUSED_STEP_S: Final = 0.25
 """A step that waits for a failed call or for the rate limit is committed once it is this old."""
@@ -52,12 +54,6 @@ _PARTITIONS_PER_S: Final = 30
 """How many partitions a stage with more than ``WIDE_PARTITIONS`` aims to commit in a second."""
 WIDE_DELAY_S: Final = 1.0
 """How much later the results of such a stage may appear."""
-REWRITTEN_BYTES_MAX: Final = 16 << 20
-"""The limit on the state that one transaction rewrites after a window's aggregates have changed.
-
-Such a change rewrites each partition's whole state. Once a transaction has reached this size, the remaining
-partitions wait for the next transaction.
-"""
 
 ReadRetried: TypeAlias = Callable[[TopicPartition, int], Awaitable[list[Record]]]
 """Returns the next retried dead letters of a source partition, given the offset that the state has reached.
@@ -109,8 +105,11 @@ class StateSource:
             calls.caller.lasting_function(),
             converter=calls.converter,
             check=calls.check.checked,
-            sink_accepts=calls.check.sink_accepts,
+            sink=calls.check,
         )
+        self._permit = None
+        if (identity := self._call.operator.window_identity) is not None:
+            self._permit = BlockPermit(cluster, work, identity)
         # Operators that process records in bulk get larger transactions.
         if self._call.parser is not None or isinstance(self._call.operator, Join):
             self._budget.scale = BULK_SCALE
@@ -208,13 +207,17 @@ class StateSource:
         ]:
             if retried := await self._read_retried(source.place, source.offset):
                 source.add_retried(retried)
+        if self._permit is not None:
+            await self._permit.update(list(parts))
         self._budget.begin()
 
     def _error_for_fatal_record(self, part: PartitionState, record: Record) -> StateMismatch:
         """Return the error for a record at which a step has had to stop.
 
-        The record either holds the watermarks of a second upstream stage, or has arrived after a drain.
+        The record is an unusable block, holds the watermarks of a second stage, or has arrived after a drain.
         """
+        if part.watermark < FOREVER and (header := block_header_in(record)):
+            return self._state_topic.advice.unusable_block(record, header)
         if not is_watermark(record):
             return self._state_topic.advice.drained(record)
         first_writer = part.input_of(record.topic).clock.upstream
@@ -287,25 +290,10 @@ class StateSource:
         await self._expectations.check(parts, now)
 
     def _partitions_for_step(self) -> list[PartitionState]:
-        """Return the partitions to process in the next batch.
-
-        After a change of aggregates, a partition's whole state must be rewritten. Such a partition is left
-        for later if the transaction is already too large.
-        """
-        chosen = []
-        rewritten = sum(
-            part.store.committed_bytes for part in self._uncommitted_items if part.is_converted_in_memory
-        )
-        # A failed call is repeated before any other is made.
+        """Return the partitions to process in the next batch. A failed call is repeated before any other."""
         failing = self._failures.failing_partition
-        parts = sorted(self._parts.values(), key=lambda part: part.index != failing)
-        for part in filter(PartitionState.has_work, parts):
-            if part.is_converted_in_memory:
-                if rewritten >= REWRITTEN_BYTES_MAX:
-                    continue
-                rewritten += part.store.committed_bytes
-            chosen.append(part)
-        return chosen
+        parts = filter(PartitionState.has_work, self._parts.values())
+        return sorted(parts, key=lambda part: part.index != failing)
 
     def _report_time(self, committed: Sequence[Item[Record]], late: LateRecords, now: float) -> None:
         self.report.note_committed(committed, late, now)
@@ -330,10 +318,10 @@ class StateSource:
         finally:
             timer.cancel()
 
-        # The step's thread normally writes the operator's cache back to the state. If that thread hangs in a
-        # call and was abandoned, do it here instead.
+        # The step's thread normally flushes the operator's buffer. If that thread hangs in a call and was
+        # abandoned, do it here instead.
         if watch.abandon_reason:
-            step.write_back()
+            step.flush()
         failure = watch.abandon_reason or step.failure
         # A step may handle many records without calling the function, so the call statistics need this count.
         watch.bulk_count = step.successes

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 from contextlib import aclosing
 from dataclasses import dataclass
 
@@ -24,13 +23,13 @@ from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.engine.operator import Effect, Operator, Scope
+from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.stateful_stage.topic import read_batches
 from raftlog.processing.stored_state.layout import Progress
-from raftlog.record.types import Record, TopicPartition
+from raftlog.record.types import TopicPartition
 
 log = logging.getLogger("raftlog.client")
 
@@ -138,25 +137,7 @@ class TableRebuilds:
             # The key's real tombstone was removed by compaction, so the time of the deletion is unknown.
             # Assume the earliest possible time, just after the newest record read so far. That way, no record
             # is joined with a row that had already been deleted.
-            tombstone: Record = Record(
-                *source.place,
-                offset=source.offset,
-                timestamp_ms=source.clock.newest + 1,
-                key=key,
-                value=None,
-                headers=(),
-            )
-            # Deleting a row calls no user code and has no outputs, so the scope needs no real converters.
-            scope = Scope(
-                part,
-                key,
-                bytes_max=sys.maxsize,
-                deserialized=lambda record: record,
-                outputs_of=lambda returned, record: Effect(),
-            )
-            count += self._operator.delete_row(scope, tombstone)
-            for address, entry in scope.changes.items():
-                part.store.put(address, entry)
+            count += self._operator.delete_row(part, key, source.clock.newest + 1, source.offset)
         return count
 
     def roll_back(self, part: PartitionState) -> None:

@@ -29,14 +29,13 @@ from raftlog.client.work.work import Work
 from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, StateMismatch
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED, GroupOffset
-from raftlog.processing.engine.call import RECORD_OVERHEAD_BYTES
 from raftlog.processing.engine.function import FUNCTION, NO_STATE
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.advice import Advice
 from raftlog.processing.stored_state.layout import (
+    BLOCKS_FORMAT,
     KEY_PREFIX,
-    PANES_AND_GROWTH_FORMAT,
     PROGRESS_KEY,
     InputProgress,
     Progress,
@@ -44,7 +43,7 @@ from raftlog.processing.stored_state.layout import (
 )
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.processing.stored_state.store import Store
-from raftlog.processing.windows.aggregate_change import AggregateChange, window_in
+from raftlog.processing.windows.named_windows import window_in
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -183,8 +182,7 @@ class StateTopic:
         """Return warnings about changes to the program that are compatible with the stored state, but affect
         the results.
         """
-        change = AggregateChange.of(written.identity, self.operator)
-        changes = [] if change is None else change.describe()
+        changes = self.operator.changes_since(written.identity or "")
         for topic, name in self._key_functions.items():
             if (former := written.key_functions.get(topic, name)) != name:
                 changes.append(self.advice.other_key_function(former, name))
@@ -280,7 +278,6 @@ class StateTopic:
         # pipeline.
         stored = self._adapt_to_pipeline(written, store)
         await self._check_timers(stored, store)
-        is_converted = await self._convert_aggregates(stored, store)
         self._log_changes(written)
 
         inputs = await self._resume_inputs(views, committed, stored)
@@ -288,17 +285,19 @@ class StateTopic:
             # If the group has already read records, their state may have been deleted.
             self._warn_of_no_state(self._offsets_read_in_streams(committed))
 
-        # The *identity* names the operator that the state belongs to. State that was converted to new
-        # aggregates only in memory keeps the stored one until it is rewritten.
-        identity = stored.identity if is_converted else self._identity
         saved = self._with_current_settings(stored, inputs)
+        # Shared entries replace those of an earlier format only in the partition's first step. Until then,
+        # the state keeps its format, and the *identity* of the operator that wrote it.
+        needs_upgrade = bool(store.entries) and stored.version < BLOCKS_FORMAT <= self.operator.newest_format
+        identity = stored.identity if needs_upgrade else self._identity
+        if not needs_upgrade:
+            saved.version = max(stored.version, self.operator.newest_format)
         # If the pipeline has changed, remember the previous owner of the state, so that it can return after a
         # failed deploy.
         self._remember_previous_version(saved, stored, identity, has_record=has_progress)
 
         state = PartitionState(index, self._work, self.operator, store=store, saved=saved)
-        state.version = max(stored.version, self.operator.newest_format)
-        state.is_converted_in_memory = is_converted
+        state.is_new = not has_progress
         # The next transaction must write the partition if the progress in the state topic is out of date, if
         # the group has no offset for one of the inputs, or if the progress is wrong about whether a drain has
         # fired all timers.
@@ -402,24 +401,6 @@ class StateTopic:
             self._check_owner(stored, store)
         return stored
 
-    async def _convert_aggregates(self, stored: Progress, store: Store) -> bool:
-        """Convert the loaded windows to the program's current aggregates, and return whether any were
-        converted.
-        """
-        if (change := AggregateChange.of(stored.identity, self.operator)) is None:
-            return False
-        bytes_max = self.record_bytes_max - RECORD_OVERHEAD_BYTES
-        for number, (address, old) in enumerate(store.entries.items()):
-            entry = change.converted(old)
-            if (size := len(address) + len(entry)) > bytes_max:
-                raise self.advice.no_room(size, bytes_max)
-            store.load(address, entry)
-            if number % _LOAD_RECORDS == 0:
-                # Yield to the event loop, so that the consumer keeps sending heartbeats during a long
-                # conversion.
-                await asyncio.sleep(0)
-        return bool(store.entries)
-
     def _after_reshaping(self, stored: Progress) -> Progress:
         """Adapt stored progress to a pipeline in which a ``regroup`` has been added or removed.
 
@@ -436,7 +417,11 @@ class StateTopic:
         # as late.
         inputs = {name: progress for name, progress in stored.inputs.items() if name not in gone}
         return msgspec.structs.replace(
-            stored, inputs=inputs, watermark=FOREVER if stored.is_drained else NEVER
+            stored,
+            inputs=inputs,
+            watermark=FOREVER if stored.is_drained else NEVER,
+            promised=msgspec.UNSET,
+            first_partitions=msgspec.UNSET,
         )
 
     def _inputs_gone(self, stored: Progress) -> set[str]:
@@ -577,10 +562,9 @@ class StateTopic:
         return progress
 
     def _check_version(self, version: int) -> None:
-        if version > PANES_AND_GROWTH_FORMAT:
+        if version > BLOCKS_FORMAT:
             raise StateMismatch(
-                f"{self.name!r} has format version {version}, but this release reads "
-                f"{PANES_AND_GROWTH_FORMAT}",
+                f"{self.name!r} has format version {version}, but this release reads {BLOCKS_FORMAT}",
                 hint="install the newer release of raftlog where the workers run",
             )
 
@@ -682,13 +666,15 @@ async def last_progress_record(cluster: ClusterClient, isolation: int, view: Par
     return progress_record
 
 
-async def progress_by_partition(cluster: ClusterClient, group: str) -> dict[int, Progress]:
-    """Return the progress of each partition of a group's state, once its open transactions have ended."""
+async def progress_by_partition(
+    cluster: ClusterClient, group: str, isolation: int = READ_UNCOMMITTED
+) -> dict[int, Progress]:
+    """Return the progress of each partition of a group's state. See :func:`last_progress_record`."""
     name = state_topic_of(group)
     by_partition = {}
     if await is_listed(cluster, name):
         for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
-            record = await last_progress_record(cluster, READ_UNCOMMITTED, view)
+            record = await last_progress_record(cluster, isolation, view)
             # Skip a partition without a valid progress record. It is either unused, or damaged, which the
             # worker reports when it loads the state.
             with suppress(msgspec.DecodeError):
@@ -698,9 +684,11 @@ async def progress_by_partition(cluster: ClusterClient, group: str) -> dict[int,
     return by_partition
 
 
-async def stored_progress(cluster: ClusterClient, group: str) -> list[Progress]:
+async def stored_progress(
+    cluster: ClusterClient, group: str, isolation: int = READ_UNCOMMITTED
+) -> list[Progress]:
     """Return the progress records of :func:`progress_by_partition`, without their partitions."""
-    return list((await progress_by_partition(cluster, group)).values())
+    return list((await progress_by_partition(cluster, group, isolation)).values())
 
 
 async def stored_watermarks(cluster: ClusterClient, group: str) -> dict[int, int]:
@@ -711,15 +699,8 @@ async def stored_watermarks(cluster: ClusterClient, group: str) -> dict[int, int
 
 async def stored_partitioner(cluster: ClusterClient, group: str) -> str | None:
     """Return the partitioner that a group's state names, without waiting for open transactions."""
-    name = state_topic_of(group)
-    if await is_listed(cluster, name):
-        for view in (await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)).partitions:
-            record = await last_progress_record(cluster, READ_COMMITTED, view)
-            with suppress(msgspec.DecodeError):  # see progress_by_partition
-                progress = msgspec.json.decode((record and record.value) or b"", type=Progress)
-                if partitioner := progress.partitioner:
-                    return partitioner
-    return None
+    stored = await stored_progress(cluster, group, READ_COMMITTED)
+    return next((progress.partitioner for progress in stored if progress.partitioner), None)
 
 
 async def sources_of_state(cluster: ClusterClient, group: str) -> set[str]:

@@ -13,6 +13,7 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
+from raftlog.record.pipeline_layout import pipeline_of
 from raftlog.record.state_records import PROGRESS_KEY as PROGRESS_KEY
 from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record
@@ -22,17 +23,26 @@ _Value = TypeVar("_Value")
 
 SLOTS_FORMAT: Final = 2
 """The lowest format version that workers write. Format 1, which release 1.1 wrote, has only main entries."""
-CONVERTED_FORMAT: Final = 3
-"""The format version of state whose aggregates have been changed, so that an open window may lack one."""
-PANES_AND_GROWTH_FORMAT: Final = 4
-"""The format version of state that may have panes, or that has been moved to more partitions."""
+GROWTH_FORMAT: Final = 4
+"""The lowest format version of state that has been moved to more partitions."""
+BLOCKS_FORMAT: Final = 5
+"""The format version of named windows and of joins, which have shared entries."""
 
 KEY_PREFIX: Final = b"k"
 SLOT_PREFIX: Final = KEY_PREFIX + b"\xff\x00slot\xfe"
 """The start of the address of every entry other than a main entry."""
+SHARED_PREFIX: Final = KEY_PREFIX + b"\xff\x00slot\xff"
+"""The start of the address of a *shared entry*, which belongs to many keys. Among timers with the same time,
+those of single keys therefore fire first, and then that of the cursor.
+"""
+CURSOR: Final = SHARED_PREFIX + b"a"
+"""The entry that says up to where windows have closed, or a join's left records have become due."""
+BLOCK_PREFIX: Final = SHARED_PREFIX + b"b"
+CHUNK_PREFIX: Final = SHARED_PREFIX + b"c"
 MAIN: Final = b""
 """The slot of a key's main entry."""
 WATERMARK_HEADER: Final = "raftlog.watermark"
+BLOCK_HEADER: Final = "raftlog.block"
 MOVED_HEADER: Final = "raftlog.moved"
 """Marks the tombstone of an entry that has moved, and names its new partition. See ``processing.growth``."""
 _INDEX_MAX: Final = 1 << 20
@@ -159,6 +169,15 @@ class Forwarded(msgspec.Struct, omit_defaults=True):
         return {index: mask for index in self.watermarks if (mask := self.mask_of(index) & ~replaced_mask)}
 
 
+class BlockHeader(msgspec.Struct, frozen=True):
+    """Describes a block of aggregated records in an internal topic. See ``windows/exchange.py``."""
+
+    topic: str
+    window: str
+    pane: tuple[tuple[int, int], tuple[int, int]]
+    count: Annotated[int, msgspec.Meta(ge=0)]
+
+
 class InputProgress(msgspec.Struct):
     """How far the state has got in one source partition."""
 
@@ -243,6 +262,10 @@ class Progress(msgspec.Struct):
     """For state behind a ``regroup``, the partitioner that has placed its keys."""
     has_backlog: bool | msgspec.UnsetType = msgspec.UNSET
     """Set while the partitions of other workers may have to wait for this one. See ``stateful_stage``."""
+    promised: int | msgspec.UnsetType = msgspec.UNSET
+    """An upper bound on the next stage's watermark, if one is known. See ``block_permit``."""
+    first_partitions: int | msgspec.UnsetType = msgspec.UNSET
+    """The number of partitions that the stage had when its internal topic was new."""
 
     @property
     def position(self) -> int:
@@ -309,3 +332,18 @@ def is_watermark(record: Record) -> bool:
 def forwarded_in(record: Record) -> Forwarded:
     """Decode the watermarks that the previous stage has sent in a record, or raise msgspec.DecodeError."""
     return msgspec.json.decode(record.headers[0][1] or b"", type=Forwarded)
+
+
+def block_header_in(record: Record) -> BlockHeader | None:
+    """Return the header of a block, or None if this is another record.
+
+    A block has no key, and names its own topic. Only a ``regroup`` by fields writes blocks, and it gives each
+    record that it copies a key. A user's record therefore never counts as a block, whatever its headers are.
+    """
+    if record.key is not None or not record.headers or record.headers[0][0] != BLOCK_HEADER:
+        return None
+    try:
+        header = msgspec.json.decode(record.headers[0][1] or b"", type=BlockHeader)
+    except msgspec.DecodeError:
+        return None
+    return header if header.topic == record.topic and pipeline_of(record.topic) else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Sequence
 from itertools import compress, repeat
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -78,46 +78,6 @@ class Store:
             self.entries[address] = entry
         else:
             self.put(address, entry)
-
-    def insert(self, address: bytes, key: bytes, slot: bytes, timer: int, entry: bytes) -> None:
-        """Add an entry like :meth:`put`, but without parsing it. The address must be unused."""
-        assert self._slots is not None, "only an operator that sets is_ordered inserts entries"
-        self.undo.setdefault(address)
-        self.changed_bytes += len(address) + len(entry)
-        self.entries[address] = entry
-        self._timers.push(timer, address)
-        insort(self._slots.setdefault(key, []), slot)
-
-    def update_all(self, timer: int, changes: Mapping[bytes, bytes]) -> None:
-        """Write many state entries that all have the same timer, so that :meth:`roll_back` can undo the
-        changes.
-
-        ``changes`` maps addresses to entries. An entry that already exists must already have this timer.
-        """
-        entries = self.entries
-        undo = self.undo
-        added = []
-        size = 0
-
-        for address, entry in changes.items():
-            if (old := entries.get(address)) is None:
-                added.append(address)
-            # The undo log keeps each entry as it was at the last commit, so only its first change is recorded
-            # and counted.
-            if address not in undo:
-                undo[address] = old
-                size += len(address) + len(entry)
-            entries[address] = entry
-
-        self.changed_bytes += size
-        if self._slots is not None:
-            for address in added:
-                self._index_slot(self._slots, address, is_added=True)
-        self._timers.push_all(timer, added)
-        # The timers of changed and deleted entries stay in the queue, so remove them once they are the
-        # majority.
-        if self._timers.count > 2 * len(entries) + _STALE_TIMERS_MIN:
-            self._drop_stale_timers()
 
     def delete_first_timers(
         self, count_max: int, close: Callable[[list[bytes], list[bytes]], T | None]

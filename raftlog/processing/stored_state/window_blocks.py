@@ -9,15 +9,12 @@ aggregate in them is the output of the window's serde.
 
 Only this module knows a block's layout. The shortcuts for tumbling windows with a function get a prefix from
 here, and replace the encoded aggregate behind it. :class:`BlockCodec` works for any window.
-The functions that speak of *forms* are for named aggregates, whose stored forms are always plain JSON.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import compress
 from operator import itemgetter
 from typing import Any, Final, TypeAlias
 
@@ -31,11 +28,7 @@ Bounds: TypeAlias = tuple[int, int]
 """The start and the end of a window."""
 Rows: TypeAlias = list[list[Any]]
 """Windows as [start, end, stored aggregate], sorted by :func:`by_end`."""
-Windows: TypeAlias = dict[Bounds, dict[bytes, Any]]
-"""For each window, the stored form of each key that has it."""
 
-_encode: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder().decode
 _split: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _format_bounds: Final = b"%d,%d".__mod__
 _bounds_of_row: Final = itemgetter(0, 1)
@@ -67,64 +60,10 @@ def empty_block(entry_start: bytes, initial: bytes, count: int) -> bytes:
     return b"%s[%s]" % (entry_start, b",".join([initial] * count))
 
 
-# -- named aggregates ----------------------------------------------------------------------------------------
-
-
-def forms_in(entry: bytes) -> list[Any]:
-    """Return the stored form of each window in an entry."""
-    forms: list[Any] = _decode(entry.partition(b";")[2])
-    return forms
-
-
-def with_forms(entry: bytes, forms: list[Any]) -> bytes:
-    """Return an entry with the same timer and windows, but with these stored forms."""
-    return b"%s;%s" % (entry.partition(b";")[0], _encode(forms))
-
-
-def entry_of(timer: int, bounds: Sequence[Bounds], forms: list[Any]) -> bytes:
-    """Return an entry with this timer, these windows and their stored forms."""
-    return b"%d %s%s" % (timer, _header_of(bounds), _encode(forms))
-
-
-def with_first_moved(entry: bytes, step_ms: int) -> bytes:
-    """Return an entry with several windows after moving its first window, and its timer, by one step."""
-    start, end, rest = entry.partition(b" ")[2].split(b",", 2)
-    end_ms = int(end) + step_ms
-    return b"%d %d,%d,%s" % (end_ms - 1, int(start) + step_ms, end_ms, rest)
-
-
-def decode_windows(keys: Sequence[bytes], entries: Sequence[bytes | None]) -> Windows:
-    """Decode one entry for each key. The entries that have the same windows are decoded together."""
-    alike: defaultdict[bytes, dict[bytes, bytes]] = defaultdict(dict)
-    for key, entry in zip(keys, entries, strict=True):
-        if entry is not None:
-            head, _, forms = entry.partition(b";")
-            alike[head][key] = forms[1:-1]
-
-    windows: Windows = {}
-    for head, forms_by_key in alike.items():
-        # Decode all forms as one flat list. A list for each entry would keep the garbage collector busy.
-        flat = _decode(b"[%s]" % b",".join(forms_by_key.values()))
-        all_bounds = bounds_in(head)
-        for index, bounds in enumerate(all_bounds):
-            windows.setdefault(bounds, {}).update(
-                zip(forms_by_key, flat[index :: len(all_bounds)], strict=True)
-            )
-    return windows
-
-
-def encode_windows(keys: Sequence[bytes], windows: Windows) -> list[bytes]:
-    """Encode one entry for each key, with the windows in which that key has a stored form."""
-    ordered = sorted(windows, key=by_end)
-    rows = zip(*(map(windows[bounds].get, keys) for bounds in ordered), strict=True)
-    if all(len(forms) == len(keys) for forms in windows.values()):
-        start = entry_start_of(ordered)
-        return [start + encoded for encoded in map(_encode, rows)]
-
-    # Some keys lack some windows. Keys that have the same windows share the beginning of their entries.
-    presence = list(zip(*(map(windows[bounds].__contains__, keys) for bounds in ordered), strict=True))
-    starts = {has: entry_start_of(list(compress(ordered, has))) for has in set(presence)}
-    return [starts[has] + _encode(list(compress(row, has))) for has, row in zip(presence, rows, strict=True)]
+def rows_in(entry: bytes) -> list[Any]:
+    """Return the start, the end and the aggregate of each window in an entry that is plain JSON."""
+    aggregates = msgspec.json.decode(entry.partition(b";")[2])
+    return [(*bounds, each) for bounds, each in zip(bounds_in(entry), aggregates, strict=True)]
 
 
 # -- closing a window without decoding it --------------------------------------------------------------------

@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
-import msgspec
-
 from raftlog.client.work.dead_letters import TIMER_OFFSET
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output
-from raftlog.processing.aggregates.aggregates import TAG_START, result_of
 from raftlog.processing.engine.early_results import keep_latest
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
@@ -35,13 +32,11 @@ that the shortcut does not apply, and ``on_timer`` must be called.
 
 _KEY_IN_ADDRESS: Final = slice(len(SLOT_PREFIX), -9)
 """A window's address ends with a slot of eight bytes, and one byte for that length."""
-_OUTPUT_TEMPLATES: Final = {
+OUTPUT_TEMPLATES: Final = {
     False: b'{"start":%d,"end":%d,"value":%s}',
     True: b'{"start":%d,"end":%d,"value":%s,"final":true}',
 }
 """The format of a closed window's result, depending on whether the window also has early results."""
-_encode: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder().decode
 
 
 def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> bool:
@@ -63,12 +58,9 @@ def close_all_keys(window: WindowOperator, step: Step, part: PartitionState) -> 
         if single_window is None:
             return None
         (start, end), aggregates = single_window
-        # Some named aggregates store a tagged accumulator, which must be converted to its result.
-        if window._is_named and TAG_START in b"".join(aggregates):
-            aggregates = [_encode(result_of(_decode(aggregate))) for aggregate in aggregates]
 
         # Format the parts of the output around the aggregate only once, by splitting it at a placeholder.
-        prefix, suffix = (_OUTPUT_TEMPLATES[bool(window._early)] % (start, end, b"|")).split(b"|")
+        prefix, suffix = (OUTPUT_TEMPLATES[bool(window._early)] % (start, end, b"|")).split(b"|")
         values = [prefix + aggregate + suffix for aggregate in aggregates]
         keys = [address[_KEY_IN_ADDRESS] for address in addresses]
 
@@ -106,16 +98,15 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
         # ``key`` and ``entry`` belong to the current iteration of the loop below.
         return _close(window, key, entry)
 
-    for _ in range(step.remaining_count):
+    for _ in range(step.remaining_count if step.allows_shortcuts else 0):
         due = store.first_timer(part.watermark)
         if due is None or step.is_cut_short:
             break
 
         at, address = due
         key, slot = split_address(address)
-        # Only the general path can convert a main entry, which is in format 1, or close a
-        # hopping window whose result must be merged from several entries.
-        if slot == MAIN or not window._closes_alone(store, key, slot):
+        # Only the general path can convert a main entry, which is in format 1.
+        if slot == MAIN or not window._is_ordinary(slot):
             break
         entry = store.entries[address]
 
@@ -139,7 +130,7 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
         else:
             item.outputs = [Output(value, new_key, timestamp_ms=at)]
 
-        store.put(address, window._entry_after_closing(slot, entry, rest))
+        store.put(address, rest)
         step.add(item, 1)
         has_closed = True
     return has_closed
@@ -188,14 +179,11 @@ def _close(window: WindowOperator, key: bytes, entry: bytes, *, may_run_user_cod
     if window._key is not None and not may_run_user_code:
         return False
 
-    # If the aggregate is stored as plain JSON, copy its bytes. Only a tagged accumulator of a named aggregate
-    # must be converted to its result.
+    # If the aggregate is stored as plain JSON, copy its bytes.
     split = split_json(entry)
     if split is not None:
         (start, end), aggregate, rest = split
-        if window._is_named and aggregate.find(TAG_START) >= 0:
-            aggregate = _encode(result_of(_decode(aggregate)))
-        value = _OUTPUT_TEMPLATES[bool(window._early)] % (start, end, aggregate)
+        value = OUTPUT_TEMPLATES[bool(window._early)] % (start, end, aggregate)
     elif not may_run_user_code:
         return False
     else:

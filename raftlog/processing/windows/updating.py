@@ -1,11 +1,10 @@
-"""The shortcut for the records of a tumbling window that cannot be folded, such as one with a function.
+"""The shortcut for the records of a tumbling window with a function.
 
 It still calls ``add`` for each record, but works on the window's entry directly, without a ``Scope``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,17 +24,8 @@ if TYPE_CHECKING:
     from raftlog.processing.windows.window_operators import FixedWindows
 
 
-def update_each(
-    window: FixedWindows,
-    step: Step,
-    part: PartitionState,
-    needs_general_path: Callable[[bytes], bool] | None = None,
-) -> bool:
-    """Add the next records to their windows until a timer is due. Return whether there was at least one.
-
-    Args:
-        needs_general_path: returns whether an existing entry needs the general path.
-    """
+def update_each(window: FixedWindows, step: Step, part: PartitionState) -> bool:
+    """Add the next records to their windows until a timer is due. Return whether there was at least one."""
     if not _allows_shortcut(window, part):
         return False
 
@@ -58,7 +48,7 @@ def update_each(
     def encode(aggregate: Any, _record: Record) -> Any:
         # ``entry_start`` and ``address`` belong to the current iteration of the loop below. An entry begins
         # with its timer and its window's bounds, which ``entry_start`` holds.
-        entry = entry_start + window._encode_list([aggregate])
+        entry = entry_start + values.encode_list([aggregate])
         if len(entry) + len(address) > call.bytes_max:
             raise entry_too_large(len(entry) + len(address), call.bytes_max)
         return entry
@@ -85,9 +75,7 @@ def update_each(
                 break
             aggregate = window._new_aggregate()
             due_at = min(due_at, end - 1)
-        elif not old_entry.startswith(entry_start) or (
-            needs_general_path is not None and needs_general_path(old_entry)
-        ):
+        elif not old_entry.startswith(entry_start):
             break
         else:
             aggregate = values.decode(old_entry.removeprefix(entry_start))[0]

@@ -97,7 +97,7 @@ def test_open_windows_are_shown_with_their_results(pages):
             producer.send_batch("orders", [b'{"x":1}', b'{"x":2}'], [b"k", b"k"], timestamp_ms=0)
         log.process("orders", None, "means", window, until="end", event_time=raftlog.EventTime(0)).wait()
         with raftlog.console(log) as console:
-            pages.open(console, "/records?topic=means.state", '"average":1.5')
+            pages.open(console, "/records?topic=means.state", r'"mean(\"x\")":1.5')
             assert "agg.mean" not in pages.text(".records")
             for row in pages.driver.find_elements("css selector", ".record"):
                 row.click()

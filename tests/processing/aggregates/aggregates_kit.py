@@ -8,7 +8,9 @@ import random
 from collections import Counter
 
 import duckdb
+import msgspec
 import pytest
+from msgspec.structs import replace
 
 from raftlog import EventTime, Record, agg, windows
 from raftlog.processing.aggregates.aggregates import BUILT_IN
@@ -20,6 +22,8 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.state_lookup import StateFormat
+from raftlog.processing.stored_state.layout import BLOCKS_FORMAT
 from raftlog.testing import ProcessDriver
 from tests.processing.stateful_stage.state_kit import StateWorld
 
@@ -178,12 +182,23 @@ class Skipping:
         return True
 
 
+class LongRuns(random.Random):
+    def choice(self, options):
+        return max(options)
+
+
+class AnySink:
+    @staticmethod
+    def sink_accepts(_value, _key):
+        return True
+
+
 class Engine:
     """One partition, in which every failed call becomes a dead letter."""
 
     def __init__(self, make_call, window, bytes_max, settings, sources="in"):
         work = describe_work(sources, "out", "g", window, None, settings)
-        self.call = make_call(work, window, Converter(work, None), lambda outputs: outputs, lambda *_: True)
+        self.call = make_call(work, window, Converter(work, None), lambda outputs: outputs, AnySink)
         self.call.update_limits(2 * 10**12, bytes_max)
         self.call.output_bytes_max = 1 << 20
         self.part, self.failures = PartitionState.empty(0, work, window), Skipping()
@@ -230,9 +245,34 @@ class Engine:
         self.failures.skipped.note_committed(items)
         return written
 
+    def lookup(self):
+        """Return what ``log.state`` would show."""
+        window = self.call.operator
+        table = StateFormat("g", True, window._serde, None)
+        entries = [*self.part.store.entries.items(), (b"p", msgspec.json.encode(self.part.progress()))]
+        (builder := table.new_builder()).apply([Record("g.state", 0, 0, 0, *entry) for entry in entries])
+        return {key: table.decode_value(key, row) for key, row in builder.rows.items()}
+
+    def visible(self, written):
+        """Return what a user can see of a commit. Blocks and chunks depend on the runs that have made
+        them.
+        """
+        operator = self.call.operator
+        if operator.newest_format < BLOCKS_FORMAT:
+            return written
+        seen = {"dead": written["dead"], "progress": replace(written["progress"], has_timers=False)}
+        # Late records go to another topic, so their order among the results means nothing.
+        seen["outputs"] = sorted(written["outputs"], key=lambda each: each.topic or "")
+        seen["records"] = written["kinds"]["record"], written["kinds"]["late"]
+        if not operator.is_join:
+            # The keys of one window close in any order.
+            seen["outputs"].sort(key=lambda each: (each.topic or "", b"" if each.topic else each.key or b""))
+            seen["state"] = self.lookup()
+        return seen
+
 
 def compare(rng, window, rows, bytes_max=1 << 20, sources=("in",), **settings):
-    """Check that both paths commit the same after each batch. Return the results and the shortcuts taken."""
+    """Check that both paths show the same after each batch. Return the results and the shortcuts taken."""
     settings |= rng.choice([{}, {"batch_records": 37}])
     fast, plain = (
         Engine(each, window, bytes_max, settings, sources) for each in (StateCall, without_shortcuts)
@@ -244,7 +284,7 @@ def compare(rng, window, rows, bytes_max=1 << 20, sources=("in",), **settings):
         count = rng.choice([1, 10, 300])
         batch, left = left[:count], left[count:]
         written = fast.commit(batch, rng)
-        assert written == plain.commit(batch, rng)
+        assert fast.visible(written) == plain.visible(plain.commit(batch, rng))
         outputs += written["outputs"]
     assert not plain.shortcuts
     return [each for each in outputs if each.topic is None], set(fast.shortcuts)

@@ -1,7 +1,7 @@
 """Compares the shortcuts of windows with the ordinary path, and named aggregates with DuckDB.
 
-The data is out of order and has bad values. The first tests drive the engine directly, and compare its state
-after every batch. The last one runs workers that crash and rebalance.
+The data is out of order and has bad values. The first tests drive the engine directly, and compare what a
+user sees after every batch. The last one runs workers that crash and rebalance.
 """
 
 import json
@@ -11,6 +11,7 @@ import pytest
 
 from raftlog import EventTime, agg, serde, windows
 from raftlog.errors import InvalidRecord
+from raftlog.processing.state_lookup import StateFormat
 from tests.processing.aggregates.aggregates_kit import (
     ALL,
     SHAPES,
@@ -133,11 +134,11 @@ def run_with_crashes(rng, partitions, window, time):
             world.loop.kill(alive.pop())
         world.loop.run_for(5.0)
         world.process(window, event_time=time, dead_letter_on=InvalidRecord)
-        state = {each.key: each.value for each in world.records("g.state") if each.key != b"p"}
+        table = StateFormat("g", True, None, None)
+        (builder := table.new_builder()).apply(world.records("g.state"))
+        state = {key: table.decode_value(key, row) for key, row in builder.rows.items()}
         world.process(window, "drain", event_time=time, dead_letter_on=InvalidRecord)
-        return {key: value for key, value in state.items() if value}, *map(
-            world.records, ("out", "g.late", "in.dead")
-        )
+        return state, *map(world.records, ("out", "g.late", "in.dead"))
 
 
 def comparable(records):

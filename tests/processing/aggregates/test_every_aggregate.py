@@ -6,12 +6,10 @@ import sys
 
 import pytest
 
-from raftlog import EventTime, Record, agg, windows
-from raftlog.errors import ConfigError
+from raftlog import Record, agg, windows
 from raftlog.processing.aggregates.aggregate_set import AggregateSet
 from raftlog.processing.aggregates.aggregates import BUILT_IN, result_of
-from raftlog.processing.windows.panes import stored_window
-from raftlog.testing import ProcessDriver
+from raftlog.processing.aggregates.blocks import decode_block
 from tests.processing.aggregates.aggregates_kit import EVERY
 
 each_aggregate = pytest.mark.parametrize("name", EVERY)
@@ -21,7 +19,7 @@ def added(aggregates, rows):
     """Add pairs of a time and a value one at a time, and store the accumulator as JSON after each."""
     stored = aggregates.empty
     for at, x in rows:
-        stored = json.loads(json.dumps(aggregates.add_fields([x], stored, Record("in", 0, 0, at, b"", b""))))
+        stored = json.loads(json.dumps(aggregates.add(stored, Record("in", 0, 0, at, b"", {"x": x}))))
     return stored
 
 
@@ -49,10 +47,10 @@ def test_a_merge_equals_adding_all_values_and_changes_neither_part(name):
 @pytest.mark.parametrize("signs", [(1, 1), (1, -1)], ids=str)
 def test_merging_values_of_the_safe_magnitude_never_overflows(name, signs):
     aggregates = AggregateSet(EVERY[name])
-    largest = EVERY[name]._safe_magnitude or sys.float_info.max
+    largest = EVERY[name]._magnitude_max or sys.float_info.max
     if float not in EVERY[name]._types:
         largest = int(largest)
-    assert not aggregates.may_overflow([[largest]])
+    assert not list(aggregates.too_large([[largest]]))
     total = aggregates.merge(*(added(aggregates, [(0, sign * largest)]) for sign in signs))
     for _ in range(60):
         total = aggregates.merge(total, total)
@@ -60,52 +58,34 @@ def test_merging_values_of_the_safe_magnitude_never_overflows(name, signs):
 
 
 @each_aggregate
-def test_a_fold_equals_adding_the_values_one_at_a_time(name):
-    aggregates, rows = AggregateSet(EVERY[name]), random_rows(random.Random(1), 40)
-    times, values = zip(*rows[10:], strict=True)
-    folded = aggregates.fold({b"k": added(aggregates, rows[:10])}, [b"k"] * 30, times, [values])
-    assert folded == {b"k": added(aggregates, rows)}
+@pytest.mark.parametrize("bytes_max", [100, 10**6])
+def test_blocks_add_up_to_the_same_results_however_they_are_cut_and_merged(name, bytes_max):
+    rng, aggregates = random.Random(1), AggregateSet(EVERY[name])
+    rows = [(b"%d" % rng.randrange(5), at, x and rng.choice([x, x << 70])) for at, x in random_rows(rng, 900)]
+    blocks = []
+    for some in (rows[:10], rows[10:20], rows[20:]):
+        keys, times, values = zip(*some, strict=True)
+        block = aggregates.shrunk(aggregates.block_of(keys, times, [values]))
+        shares = block.cut([rng.randrange(3) for _ in block.keys]).values()
+        blocks += [decode_block(piece) for share in shares for piece in share.pieces(bytes_max)]
+
+    later, totals = aggregates.totals(has_start=False), aggregates.totals()
+    for block in blocks[3:]:
+        later.add(block)
+    for block in [*blocks[:3], *later.block().by_key()]:
+        totals.add(decode_block(block.encode()))
+    found = dict(zip(totals.numbers, totals.results()[repr(EVERY[name])], strict=True))
+    assert found == {
+        key: result_of(added(aggregates, [row[1:] for row in rows if row[0] == key])) for key in found
+    }
 
 
 @each_aggregate
 def test_a_reader_of_the_state_can_rebuild_it_from_its_stored_name(name):
     window = windows.hopping("1h", "1m", {"a `(b)`": EVERY[name], "n": agg.count()})
-    assert stored_window(window.identity).identity == window.identity
+    assert AggregateSet.of_identity(window.identity).identity == window.aggregates.identity
 
 
-@pytest.mark.parametrize(
-    ("options", "members"),
-    [({}, {"_merge": max}), ({"name": "new"}, {}), ({"name": "sum"}, {"_merge": max})],
-    ids=["no name", "no merge", "a used name"],
-)
-def test_a_built_in_aggregate_must_define_its_name_and_its_merge(options, members):
-    with pytest.raises(TypeError, match="unused name="):
-        type("New", (agg.Aggregate,), {"__module__": agg.__name__, **members}, **options)
-
-
-class Squares(agg.Aggregate):
-    def _add(self, stored, value, at):
-        return (stored or 0) + value**2
-
-
-def test_a_session_rejects_a_subclass_until_it_defines_its_merge():
-    class MergedSquares(Squares):
-        def _merge(self, earlier, later):
-            return earlier + later
-
-    for given in (Squares("x", False), {"n": agg.count(), "squares": Squares("x", False)}):
-        with pytest.raises(ConfigError, match="Squares does not define _merge"):
-            windows.session("1s", given)
-    driver = ProcessDriver(windows.session("1s", MergedSquares("x", False)), event_time=EventTime("1m"))
-    for at in (0, 2000, 1000):
-        driver.send(b'{"x": 3}', b"k", timestamp_ms=at)
-    assert [json.loads(each.value)["value"] for each in driver.drain()] == [27]
-
-
-def test_a_subclass_in_a_program_needs_neither_and_is_never_merged_in_hopping_windows():
-    squares = Squares("x", False)
-    assert repr(squares) == 'squares("x")'
-    driver = ProcessDriver(windows.hopping("40s", "1s", squares), event_time=EventTime(0))
-    for at in (0, 1000):
-        driver.send(b'{"x": 3}', b"k", timestamp_ms=at)
-    assert [json.loads(each.value)["value"] for each in driver.drain()] == [18] * 39 + [9]
+def test_a_subclass_is_rejected_with_advice():
+    with pytest.raises(TypeError, match="pass a function and initial="):
+        type("Squares", (agg.Aggregate,), {})

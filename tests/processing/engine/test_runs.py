@@ -1,4 +1,4 @@
-"""Compares the shortcuts of sessions and of the inner join with one call for each record and timer."""
+"""Compares the shortcuts of sessions and of joins with one call for each record and timer."""
 
 import json
 import random
@@ -30,21 +30,26 @@ def test_sessions_with_outliers_and_fast_clocks(seed):
 
 
 def combine(left: Record, right: Record):
-    if (choice := (left.offset + right.offset) % 61) == 0:
+    if (choice := (left.offset + (right.offset if right else 0)) % 61) == 0:
         raise ValueError("this pair fails")
     value = repr((left, right)).encode()
-    return None if choice == 2 else [value, Output(b"", b"other")] if choice == 4 else value
+    return None if choice == 2 else {4: [value, Output(b"", b"other")], 6: {"n": 1}}.get(choice, value)
 
 
-@pytest.mark.quick_cases(1)
-@pytest.mark.parametrize("seed", seeds(2, 30))
-def test_inner_interval_joins(seed):
+@pytest.mark.quick_cases(0, 1, 2)
+@pytest.mark.parametrize("seed", seeds(3, 60))
+def test_joins(seed):
     rng = random.Random(seed)
-    join = joins.interval(combine, before=rng.choice([0, "50ms"]), after=rng.choice([0, "200ms"]))
+    bounds = {"before": rng.choice([0, "50ms"]), "after": rng.choice([0, "200ms"])}
+    join = [
+        joins.interval(combine, **bounds),
+        joins.interval(combine, how="left", **bounds),
+        joins.as_of(combine, how=rng.choice(["inner", "left"])),
+    ][seed % 3]
     rows = random_rows(rng, 300, is_extreme=True)
-    if seed % 3 == 2:
+    if seed % 4 == 3:
         rows = [(key, value, at + 10**9 * (rng.random() < 0.02)) for key, value, at in rows]
     time = EventTime(rng.choice([0, "300ms", "5s"]), rng.choice(["at", None]))
     settings = rng.choice([{}, {"value_deserializer": serde.json}, {"value_deserializer": json.loads}])
     _, shortcuts = compare(rng, join, rows, 6000, sources=["in", "right"], event_time=time, **settings)
-    assert "timer" in shortcuts
+    assert "record" in shortcuts

@@ -13,6 +13,8 @@ import pytest
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
 from raftlog.processing.event_time.window_bounds import bounds_at
+from raftlog.processing.stateful_stage.block_permit import BlockPermit
+from raftlog.stateful import FOREVER, NEVER
 from raftlog.testing import ProcessDriver
 from tests.processing.oracles.events import BLOCK_HEADER, FORGED_HEADERS, Traits
 from tests.processing.oracles.join_oracle import Join
@@ -128,6 +130,22 @@ def test_late_records_arrive_whole_after_the_regroup_has_forgotten_its_watermark
             world.feed(2, 100, places)
             assert world.finish().late == BACKLOG
         assert world.drain()["late"] == 2 * BACKLOG
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forget", [lambda world: None, add_partition], ids=["nothing", "added partition"])
+def test_a_fault_in_the_rule_for_promises_is_noticed(forget, monkeypatch):
+    update = BlockPermit.update
+
+    async def ignore_promises(self, parts):
+        await update(self, parts)
+        for part in parts:
+            if part.blocks_after != FOREVER:
+                part.blocks_after = NEVER
+
+    monkeypatch.setattr(BlockPermit, "update", ignore_promises)
+    with pytest.raises(StateMismatch, match="cannot use offset"):
+        test_late_records_arrive_whole_after_the_regroup_has_forgotten_its_watermark(forget)
 
 
 # -- the header ----------------------------------------------------------------------------------------------

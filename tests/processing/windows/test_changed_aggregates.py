@@ -7,9 +7,9 @@ from dataclasses import dataclass
 import pytest
 
 from raftlog import EventTime, agg, windows
-from raftlog.errors import ProcessingFailed, StateMismatch
+from raftlog.errors import ProcessingFailed
+from raftlog.processing.aggregates.aggregate_set import definitions_in
 from raftlog.processing.state_lookup import StateFormat
-from raftlog.processing.windows.aggregate_change import AggregateChange
 from tests.processing.aggregates.aggregates_kit import TIME, encoded, rows, seeds, values_of, world
 from tests.processing.stateful_stage.state_kit import StateWorld
 
@@ -31,23 +31,17 @@ def run(world, until="end", **aggregates):
     world.process(windows.tumbling("1s", aggregates), until, event_time=TIME)
 
 
-def progress_of(world):
-    return json.loads(world.records("g.state")[-1].value)
-
-
 def test_a_change_is_logged_and_reaches_windows_without_new_records(world, caplog):
     world.write([*rows([1, 2]), (b"quiet", encoded(1, 5), 0)])
     run(world, n=agg.count(), low=agg.min("x"))
-    assert progress_of(world)["version"] == 2
     world.write(rows([3]))
     run(world, records=agg.count(), top=agg.max("x"))
     assert caplog.messages == [
         'group g: windows that are already open will have null for top=max("x")',
         'group g: open windows drop low=min("x")',
-        "group g: a record that lacks 'x' now becomes a dead letter, and so lowers the other aggregates too, "
+        "group g: a record that lacks 'x' is now invalid, and so is missing from the other aggregates too, "
         "unless you pass optional=True to the new aggregate",
     ]
-    assert progress_of(world)["version"] == 3
     table = StateFormat("g", True, None, None)
     (builder := table.new_builder()).apply(world.records("g.state"))
     assert {key: table.decode_value(key, row)[0]["value"] for key, row in builder.rows.items()} == {
@@ -62,8 +56,8 @@ def test_a_change_is_logged_and_reaches_windows_without_new_records(world, caplo
 )
 def test_the_notice_says_if_an_added_aggregate_requires_another_field(added, required):
     before, after = (windows.tumbling("1s", {"total": agg.sum("x")} | more) for more in ({}, {"new": added}))
-    notice = "; ".join(AggregateChange.of(before.identity, after).describe())
-    assert ("a record that lacks 'tip' now becomes a dead letter" in notice) == required
+    notice = "; ".join(after.changes_since(before.identity))
+    assert ("a record that lacks 'tip' is now invalid" in notice) == required
     assert ("optional=True" in notice) == required
 
 
@@ -73,24 +67,14 @@ def test_a_version_with_a_misspelt_field_drops_nothing(world):
     world.write(rows([3]))
     with pytest.raises(ProcessingFailed, match="'y' is missing"):
         run(world, total=agg.sum("y"))
-    assert progress_of(world)["version"] == 2
     run(world, "drain", total=agg.sum("x"))
     assert values_of(world.records()) == [{"total": 6}]
-
-
-def test_an_entry_without_room_for_the_new_aggregate_stops_the_worker(world):
-    world.write(rows(["x" * 3800]))
-    run(world, a=agg.last("x"))
-    world.ask(lambda log: log.alter_topic("g.state", {"max_message_bytes": 4096}))
-    with pytest.raises(StateMismatch, match=r"raise max_message_bytes of g\.state"):
-        run(world, a=agg.last("x"), b=agg.last("x"))
 
 
 @pytest.mark.parametrize("name", ["", 'a": sum("b"), "c', "é) of \\", "count()"])
 def test_any_name_is_recovered_from_the_stored_identity(name):
     old = windows.session("1s", {name: agg.quantile(f"`{name}.`", 1e-7), "n": agg.count()})
-    change = AggregateChange.of(old.identity, windows.session("1s", agg.count()))
-    assert change.old == old.aggregates.definitions
+    assert definitions_in(old.identity) == old.aggregates.definitions
 
 
 @dataclass(eq=False)
@@ -101,6 +85,8 @@ class OpenWindow:
     values: list
     complete: set
     """The aggregates that have seen every record of the window."""
+    intact: set
+    """Those of them that the program has had all the time. The others may have been dropped."""
 
 
 class Model:
@@ -112,16 +98,22 @@ class Model:
     def add(self, key, at, x, named):
         current = set(named.values())
         for each in self.open:
-            each.complete &= current
+            each.intact &= current
         step = 125 if self.kind == "hopping" else 1000
         fixed = [(start, start + 1000) for start in range(at - at % step, at - 1000, -step)]
         for start, end in [(at, at + 150)] if self.kind == "session" else fixed:
-            new = OpenWindow(key, start, end, [x], set(current))
+            new = OpenWindow(key, start, end, [x], set(current), set(current))
             for old in [each for each in self.open if each.key == key]:
                 if (old.start <= end and start <= old.end) if self.kind == "session" else old.start == start:
                     self.open.remove(old)
                     bounds = min(old.start, new.start), max(old.end, new.end)
-                    new = OpenWindow(key, *bounds, old.values + new.values, old.complete & new.complete)
+                    new = OpenWindow(
+                        key,
+                        *bounds,
+                        old.values + new.values,
+                        old.complete & new.complete,
+                        old.intact & new.intact,
+                    )
             self.open.append(new)
         self.close(at - 1000, named)
 
@@ -129,21 +121,18 @@ class Model:
         for window in [each for each in self.open if each.end <= watermark]:
             self.open.remove(window)
             values = {
-                name: REFERENCES[each](window.values) if each in window.complete else None
+                name: [REFERENCES[each](window.values)] * (each in window.complete)
+                + [None] * (each not in window.intact)
                 for name, each in named.items()
             }
-            self.results[window.key, window.start, window.end] = values.get(None, values)
+            self.results[window.key, window.start, window.end] = values
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3, 30))
-def test_aggregates_change_at_random_moments(seed, monkeypatch):
+def test_aggregates_change_at_random_moments(seed):
     rng, versions, now = random.Random(seed), [], 10_000
     kind, *shape = [("tumbling", "1s"), ("hopping", "1s", "125ms"), ("session", "150ms")][seed % 3]
-    monkeypatch.setattr(
-        "raftlog.processing.stateful_stage.source.REWRITTEN_BYTES_MAX", rng.choice([1, 1 << 20])
-    )
-    monkeypatch.setattr(windows, "STEPS_MIN", rng.choice([8, 9]))  # with or without panes
     models, time = [Model(kind), Model(kind)], EventTime("1s")
     with StateWorld(len(models)) as world:
         for number in range(6):
@@ -168,8 +157,12 @@ def test_aggregates_change_at_random_moments(seed, monkeypatch):
             now += rng.choice([0, 300, 900])
         for model in models:
             model.close(10**9, named)
-        expected = [(*place, value) for model in models for place, value in model.results.items()]
-        assert sorted(world.windows()) == sorted(expected)
+        expected = {place: allowed for model in models for place, allowed in model.results.items()}
+        assert sorted(each[:3] for each in world.windows()) == sorted(expected)
+        for key, start, end, value in world.windows():
+            values = value if type(value) is dict else {None: value}
+            assert values.keys() == expected[key, start, end].keys()
+            assert all(values[name] in allowed for name, allowed in expected[key, start, end].items())
 
 
 def crash_once(world, rng, node, window, **settings):

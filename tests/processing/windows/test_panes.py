@@ -1,41 +1,49 @@
-"""Compares hopping windows in panes with the same windows in blocks."""
+"""Tests how panes are stored, merged in parts, and added up to hopping windows."""
 
-import copy
 import json
 import random
+from collections import Counter
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 
 from raftlog import EventTime, Record, agg, windows
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.errors import InvalidField, RecordTooLarge
+from raftlog.processing.aggregates.aggregate_set import AggregateSet
+from raftlog.processing.aggregates.aggregates import result_of
+from raftlog.processing.aggregates.totals import Totals
+from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.engine.call import StateCall
-from raftlog.processing.state_lookup import StateFormat
-from raftlog.processing.stored_state.layout import PANES_AND_GROWTH_FORMAT
-from raftlog.processing.windows.aggregate_change import AggregateChange
+from raftlog.processing.engine.step import Step
+from raftlog.processing.stored_state.layout import BLOCKS_FORMAT
+from raftlog.processing.windows import pane_store
 from raftlog.testing import ProcessDriver
 from tests.processing.aggregates.aggregates_kit import (
     ALL,
     EVERY,
     Engine,
+    LongRuns,
     check_with_duckdb,
     compare,
     random_rows,
     seeds,
+    values_of,
     window_of,
 )
 from tests.processing.stateful_stage.state_kit import StateWorld
 
 SHAPES = [(800, 100, 0), (1500, 100, 30), (33_000, 500, 0)]
-MERGED = {name: each for name, each in EVERY.items() if name != "distinct"}
 DAY = windows.hopping("24h", "1m", {"n": agg.count(), "sum": agg.sum("x")})
 
 
-@pytest.fixture(autouse=True)
-def panes_for_few_steps(monkeypatch):
-    """Let short windows use panes, so that few records take them through all their states."""
-    monkeypatch.setattr(windows, "STEPS_MIN", 8)
+@pytest.fixture
+def small_parts(monkeypatch):
+    """Let few records take panes through all their states."""
+    monkeypatch.setattr(pane_store, "BLOCKS_MAX", 4)
+    monkeypatch.setattr(pane_store, "PART_BYTES", 600)
+    monkeypatch.setattr(pane_store, "CURRENT_ROWS_MAX", 20)
 
 
 def integer_rows(rng, count):
@@ -47,16 +55,12 @@ def integer_rows(rng, count):
     return rows
 
 
-def restarted(old, window, *, may_use_panes):
-    """Return an engine that continues the committed state of another, perhaps with other aggregates."""
-    if not may_use_panes:
-        window = copy.copy(window)
-        window.uses_panes = False
+def restarted(old, window):
+    """Return an engine that continues the committed state of another."""
     engine = Engine(StateCall, window, 1 << 20, {"event_time": EventTime("300ms")})
     if old is not None:
-        change = AggregateChange.of(old.call.operator.identity, window)
         for address, entry in old.part.store.entries.items():
-            engine.part.store.load(address, change.converted(entry) if change else entry)
+            engine.part.store.load(address, entry)
         engine.part.saved = old.part.saved
         engine.part.roll_back()
     return engine
@@ -67,38 +71,74 @@ def rounded(data):
     return json.loads(data, parse_float=lambda text: round(float(text), 9))
 
 
-def visible(engine, records, rng):
+def visible(engine, records, rng, finish=lambda value: value):
     """Commit the records, and return all that a user can see of that."""
-    written, rows = engine.commit(records, rng), {}
-    table = StateFormat("g", True, None, None)
-    table.check_identity(engine.call.operator.identity)
-    table.apply(rows, engine.part.store.entries.items())
-    state = {key: table.decode_value(key, row) for key, row in rows.items()}
+
+    def shown(window):
+        return rounded(json.dumps(window | {"value": finish(window["value"])}))
+
+    written = engine.commit(records, rng)
+    state = {key: list(map(shown, windows)) for key, windows in engine.lookup().items()}
     dead = sorted((each.key or b"", each.offset, each.timestamp_ms) for each, _ in written["dead"])
-    outputs = sorted(written["outputs"], key=lambda each: (each.key or b"", each.timestamp_ms))
-    outputs = [each if each.topic else replace(each, value=rounded(each.value)) for each in outputs]
-    return outputs, dead, written["kinds"], {key: rounded(json.dumps(state[key])) for key in state}
+    outputs = sorted(written["outputs"], key=lambda each: (each.key or b"", each.topic or ""))
+    return (
+        [each if each.topic else replace(each, value=shown(json.loads(each.value))) for each in outputs],
+        dead,
+        state,
+    )
 
 
+@pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("seed", seeds(1, 18))
-def test_panes_equal_blocks_after_stored_blocks_and_across_changes_of_the_program(seed):
+def test_panes_equal_a_function_that_adds_each_record_to_all_its_windows(seed):
     rng, shape = random.Random(seed), SHAPES[seed % 3]
     left = [Record("in", 0, n, at, key, value) for n, (key, value, at) in enumerate(integer_rows(rng, 240))]
     rekey = rng.choice([None, lambda key, start, end: b"%s %d" % (key, 9 // (end % 7))])
-    panes = blocks = None
-    for number in range(6):
-        if number == 0 or rng.random() < 0.4:
-            named = dict(rng.sample(list((EVERY if number else MERGED).items()), rng.randint(1, 4)))
-            window = window_of(shape, named, key=rekey, early=number > 1 and not rekey and rng.random() < 0.3)
-        panes = restarted(panes, window, may_use_panes=number >= seed % 2)
-        blocks = restarted(blocks, window, may_use_panes=False)
+    named = dict(rng.sample(list(EVERY.items()), rng.randint(1, 4)))
+    aggregates = AggregateSet(named)
+    panes = each = None
+    for _ in range(6):
+        options = {"key": rekey, "early": not rekey and rng.random() < 0.3}
+        panes = restarted(panes, window_of(shape, named, **options))
+        each = restarted(each, window_of(shape, aggregates.add, aggregates.empty, **options))
         for batch in (left[:3], left[3:40]):
-            assert visible(panes, batch, rng) == visible(blocks, batch, rng)
+            assert visible(panes, batch, rng) == visible(each, batch, rng, result_of)
         left = left[40:]
-    assert visible(panes, [], rng) == visible(blocks, [], rng)
+    assert visible(panes, [], rng) == visible(each, [], rng, result_of)
     assert not panes.part.store.entries
 
 
+@pytest.mark.usefixtures("small_parts")
+@pytest.mark.parametrize("step_ms", [1000, 250])
+def test_a_large_window_is_merged_and_closed_in_parts_and_survives_a_restart_after_each(step_ms, monkeypatch):
+    def add(totals, block):
+        numbers = real_add(totals, block)
+        sizes.append(len(totals.numbers))
+        return numbers
+
+    window, rng, engine, sizes = window_of((1000, step_ms, 0), agg.sum("x")), random.Random(1), None, []
+    real_add = Totals.add
+    monkeypatch.setattr(Totals, "add", add)
+    records = [Record("in", 0, n, 5000 + n % 7 * 40, b"%d" % (n % 601), b'{"x":%d}' % n) for n in range(1803)]
+    for start in range(0, len(records), 60):
+        engine = restarted(engine, window) if start % 300 == 0 else engine
+        engine.commit(records[start : start + 60], rng)
+
+    engine.part.drain()
+    totals = Counter()
+    while engine.part.has_work():
+        step = Step(engine.call, engine.failures, [engine.part])
+        step.run(CallWatch(0.0), 25)
+        assert step.successes <= 25
+        for output in (output for item in step.items[engine.part] for output in item.all_outputs()):
+            totals[int(output.key)] += json.loads(output.value)["value"]
+        engine.part.note_committed(engine.part.progress())
+        engine = restarted(engine, window) if rng.random() < 0.5 else engine
+    assert totals == {key: (3 * key + 1803) * (1000 // step_ms) for key in range(601)}
+    assert max(sizes) < 200
+
+
+@pytest.mark.usefixtures("small_parts")
 @pytest.mark.parametrize("seed", seeds(1, 6))
 def test_the_shortcuts_of_panes_agree_with_the_ordinary_path_and_duckdb(seed):
     rng, shape, named = random.Random(seed), SHAPES[seed % 2], ALL | {"users": agg.approx_distinct("user")}
@@ -118,24 +158,35 @@ def test_the_shortcuts_of_panes_agree_on_overflows_and_size_limits(seed):
 
 
 def test_a_record_changes_one_small_entry_however_many_steps_there_are():
-    engine, rng = restarted(None, DAY, may_use_panes=True), random.Random(1)
+    engine, rng = restarted(None, DAY), random.Random(1)
     engine.commit([Record("in", 0, n, n * 60_000 + 999, b"k", b'{"x":1}') for n in range(100)], rng)
-    for offset, at, entries in ((100, 99 * 60_000 + 999, 1), (101, 60_000, 2)):
+    for offset, at in ((100, 99 * 60_000 + 999), (101, 60_000)):
         state = engine.commit([Record("in", 0, offset, at, b"k", b'{"x":1}')], rng)["state"]
-        assert len(state) == entries
+        assert len(state) == 1
         assert sum(map(len, state.values())) < 200
 
 
-def test_the_record_that_overflows_a_sum_is_rejected_also_in_another_pane():
+def test_closing_a_window_takes_few_merges_however_many_steps_there_are(monkeypatch):
+    engine, add = restarted(None, DAY), Mock(side_effect=Totals.add)
+    monkeypatch.setattr(Totals, "add", lambda totals, block: add(totals, block))
+    records = [Record("in", 0, n, n * 60_000 + 999, b"k", b'{"x":1}') for n in range(1500)]
+    results = values_of(engine.commit(records, LongRuns())["outputs"])
+    assert [each["n"] for each in results] == [min(n, 1440) for n in range(1, 1500)]
+    assert add.call_count < 25 * len(results)
+
+
+def test_a_number_that_could_overflow_a_sum_is_rejected():
     driver = ProcessDriver(windows.hopping("10s", "1s", agg.sum("x")), event_time=EventTime("1m"))
-    driver.send(b'{"x":1e308}', b"k", timestamp_ms=0)
-    with pytest.raises(InvalidField, match="too large for a float"):
-        driver.send(b'{"x":1e308}', b"k", timestamp_ms=5000)
-    assert [json.loads(each.value)["value"] for each in driver.drain()] == [1e308] * 10
+    driver.send(b'{"x":1e280}', b"k", timestamp_ms=0)
+    with pytest.raises(InvalidField, match="too large for sum"):
+        driver.send(b'{"x":-1e281}', b"k", timestamp_ms=5000)
+    assert [json.loads(each.value)["value"] for each in driver.drain()] == [1e280] * 10
 
 
-def test_a_string_that_would_not_fit_into_the_head_is_rejected():
-    driver = ProcessDriver(windows.hopping("10s", "1s", agg.last("x")), event_time=EventTime(0))
+def test_a_string_that_would_not_fit_into_a_result_is_rejected():
+    driver = ProcessDriver(
+        windows.hopping("10s", "1s", {"a": agg.first("x"), "b": agg.last("x")}), event_time=EventTime(0)
+    )
     with pytest.raises(RecordTooLarge):
         driver.send(json.dumps({"x": "x" * (DEFAULT_MESSAGE_BYTES_MAX // 2)}).encode(), b"k", timestamp_ms=0)
 
@@ -154,19 +205,15 @@ def test_state_with_panes_has_its_own_format():
     with StateWorld() as world:
         world.write([(b"k", b'{"x":1}', 0)])
         world.process(DAY, event_time=EventTime(0))
-        assert json.loads(world.records("g.state")[-1].value)["version"] == PANES_AND_GROWTH_FORMAT
+        assert json.loads(world.records("g.state")[-1].value)["version"] == BLOCKS_FORMAT
 
 
 @pytest.mark.parametrize(
     ("cause", "arguments", "options"),
     [
-        ("a function", ["1m", lambda total, _: total + 1, 0], {}),
-        ("agg.distinct", ["1m", agg.distinct("x")], {}),
-        ("early results", ["1m", agg.count()], {"early": "batch"}),
-        ("a time zone", ["1m", agg.count()], {"timezone": "Asia/Tokyo"}),
-        ("not a multiple", ["61s", agg.count()], {}),
-        (None, ["1m", agg.count()], {}),
-        (None, ["2m", agg.distinct("x")], {}),
+        ("its function", ["1m", lambda total, _: total + 1, 0], {}),
+        (None, ["2m", lambda total, _: total + 1, 0], {}),
+        (None, ["61s", agg.distinct("x")], {"timezone": "Asia/Tokyo"}),
     ],
 )
 def test_a_slow_window_logs_the_cause_once(caplog, cause, arguments, options):
