@@ -6,10 +6,10 @@ records that only the stored watermarks make late.
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import pytest
+from waiting import until
 
 import raftlog
 from tests.stored.features import joins, windows
@@ -70,8 +70,7 @@ def write(log: raftlog.Log, manifest: Manifest) -> None:
     # Silence closes this window, so the last stage's watermark is ahead of the newest record's.
     send_events(log, "quiet", [59])
     with start_idle(log, None) as work:
-        while work.stats.records_out < len(KEYS):
-            time.sleep(0.1)
+        until("the window closes", lambda: work.stats.records_out >= len(KEYS))
 
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
