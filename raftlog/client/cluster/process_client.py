@@ -21,7 +21,8 @@ import threading
 import time
 import weakref
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol
+from multiprocessing.reduction import ForkingPickler
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -249,34 +250,58 @@ def refresh_through_ray(bootstrap: Bootstrap) -> Callable[[], Awaitable[Bootstra
     # process to Ray. That function is called only when the addresses have to be refreshed.
     attach_late = attach  # capture the global now, because it may be reset while this client lives
 
-    def find() -> Bootstrap:
-        # Ray is not used if the user has passed the brokers' addresses as ``servers``.
-        if bootstrap.servers or (attach_late is None and not is_attached()):
-            return bootstrap
-        try:
-            if attach_late is not None:
-                attach_late()
-            from raftlog.actors import discovery
-
-            current = discovery.find(bootstrap.name, REFRESH_TIMEOUT_S)
-        except NotRunning:
-            return bootstrap
-        if current.cluster_id != bootstrap.cluster_id:
-            return bootstrap
-        if bootstrap.credentials is not None:
-            # Keep the user's credentials, and take only the addresses.
-            return msgspec.structs.replace(bootstrap, addresses=current.addresses)
-        # The transport is this client's own choice, so keep it, and take everything else from Ray.
-        return msgspec.structs.replace(current, transport=bootstrap.transport)
-
     async def refresh() -> Bootstrap:
         try:
-            lookup = asyncio.get_running_loop().run_in_executor(None, find)
+            lookup = asyncio.get_running_loop().run_in_executor(None, _find_again, bootstrap, attach_late)
         except RuntimeError:  # the process is exiting, so no thread can be started
             return bootstrap
         return await lookup
 
     return refresh
+
+
+def _find_again(bootstrap: Bootstrap, attach_late: Callable[[], None] | None = None) -> Bootstrap:
+    """Ask Ray how to reach the cluster now, as :func:`refresh_through_ray` describes.
+
+    Raises:
+        ConfigError: The bootstrap is an unpickled one, and this process has no way to get the secret.
+    """
+    # Ray is not used if the user has passed the brokers' addresses as ``servers``.
+    if bootstrap.servers or (attach_late is None and not is_attached()):
+        if bootstrap.with_remembered_secret().lacks_secret:
+            raise ConfigError(
+                f"a pickled Log does not contain the secret of cluster {bootstrap.name!r}, and this process "
+                "is not connected to Ray, which has it",
+                hint="call raftlog.connect() in this process",
+            )
+        return bootstrap
+    try:
+        if attach_late is not None:
+            attach_late()
+        from raftlog.actors import discovery
+
+        current = discovery.find(bootstrap.name, REFRESH_TIMEOUT_S)
+    except NotRunning:
+        return bootstrap
+    if current.cluster_id != bootstrap.cluster_id:
+        return bootstrap
+    if bootstrap.credentials is not None:
+        # Keep the user's credentials, and take only the addresses.
+        return msgspec.structs.replace(bootstrap, addresses=current.addresses)
+    # The transport is this client's own choice, so keep it, and take everything else from Ray.
+    return msgspec.structs.replace(current, transport=bootstrap.transport)
+
+
+def _reduce_with_secret(bootstrap: Bootstrap) -> tuple[type[Bootstrap], tuple[Any, ...]]:
+    """Pickle a bootstrap for ``multiprocessing``, whose pickles go only to related processes without Ray."""
+    complete = bootstrap.with_remembered_secret()
+    if complete.lacks_secret:
+        complete = _find_again(complete)
+        complete.remember_secret()
+    return Bootstrap, msgspec.structs.astuple(complete)
+
+
+ForkingPickler.register(Bootstrap, _reduce_with_secret)
 
 
 def is_attached() -> bool:
