@@ -52,7 +52,7 @@ def test_tasks(value, place, is_dead) -> None:
     task = Record("t", 0, 0, 0, None, damaged(b'{"args":[1,"a"],"kwargs":{"b":[]}}', value), tuple(headers))
     assert 0 <= due_ms(headers) < 2**63
     with suppress(UnreadableTask):
-        call = decode_call(task)
+        call = decode_call(task, lambda _, original: str(original))
         assert (type(call.args), type(call.kwargs)) == (list, dict)
 
 

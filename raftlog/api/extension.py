@@ -74,9 +74,11 @@ from raftlog.net.rpc_transactions import OpenTransactionsRequest
 from raftlog.processing.state_lookup import window_results
 from raftlog.queues.dead_letter_admin import DeadLetter, LetterOutcome
 from raftlog.queues.running import FLUSH_GRACE_S
+from raftlog.queues.sync_queue import Queue
 from raftlog.queues.sync_work import WorkThreads
 from raftlog.queues.task import TaskId
 from raftlog.queues.task_admin import TaskDetails, Unfinished
+from raftlog.queues.task_ids import OriginalIds
 from raftlog.util.backoff import DELAY_MAX_S
 
 if TYPE_CHECKING:
@@ -106,7 +108,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
-    "TaskDetails", "Unfinished",
+    "TaskDetails", "Unfinished", "issue_task_id",
 ]  # fmt: skip
 
 
@@ -231,3 +233,8 @@ def wait_for_markers(log: Log, topic: str, identity: Identity, timeout: float) -
         await asyncio.gather(*(ended(view) for view in views))
 
     client.io.call(all_ended())
+
+
+def issue_task_id(queue: Queue, topic: str, task: TaskId) -> str:
+    """Return the id that ``put`` has returned for a task of any topic in the queue's cluster."""
+    return queue._io.call(OriginalIds(queue._core.context.cluster).issue(topic, task))

@@ -247,14 +247,16 @@ class FetchRequest(Request[FetchResponse], frozen=True):
 
 OFFSET_LATEST: Final = -1
 OFFSET_EARLIEST: Final = -2
+OFFSET_ID_CHECKSUMS: Final = -100
+"""Asks for the offset from which task ids have a checksum. The first query sets it to the partition's end."""
 
 
 class OffsetQuery(Struct, frozen=True):
     topic_id: bytes
     partition: int
     timestamp_ms: int
-    """The query finds the first record whose timestamp is at least this value. OFFSET_LATEST and
-    OFFSET_EARLIEST are also accepted.
+    """The query finds the first record whose timestamp is at least this value. OFFSET_LATEST,
+    OFFSET_EARLIEST and OFFSET_ID_CHECKSUMS are also accepted.
     """
 
 

@@ -14,6 +14,8 @@ class ScheduleRow(Struct, frozen=True):
     """The (due time, offset, timestamp) of the latest task that the schedule created."""
     problem: str = ""
     """Why a task that is due cannot be enqueued, or an empty string if there is no problem."""
+    last_checksum: str = ""
+    """The checksum in the id of the latest task, or an empty string if the id has none."""
 
 
 class SchedulesResponse(Struct, frozen=True):

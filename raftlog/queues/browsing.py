@@ -25,11 +25,10 @@ from raftlog.net.rpc_queues import (
     SettleTasksRequest,
     TaskRow,
 )
-from raftlog.queues.task import TaskId
 from raftlog.record.batch import TRANSACTIONAL, iter_batches
 from raftlog.record.codec import decode_batch
 from raftlog.record.runs import Runs
-from raftlog.record.task_records import ID_HEADER, is_for_another_group, token_of
+from raftlog.record.task_records import ID_HEADER, is_for_another_group
 from raftlog.record.types import Record
 from raftlog.util.names import validate_topic_name
 
@@ -102,15 +101,9 @@ async def _read(
     return records, end
 
 
-def id_of(record: Record, place: tuple[int, int] | None = None) -> str:
-    """Return the id that ``put`` returned for a task. If ``record`` is the task's dead letter, pass the
-    original partition and offset as ``place``.
-    """
-    custom_id = dict(record.headers).get(ID_HEADER)
-    if custom_id:
-        return custom_id.decode(errors="replace")
-    partition, offset = place or (record.partition, record.offset)
-    return str(TaskId(partition, offset, record.timestamp_ms, token_of(record.headers)))
+def custom_id_of(record: Record) -> str:
+    """Return the id that the caller of ``put`` gave a task, or "". The record may be its dead letter."""
+    return (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
 
 
 async def describe_at_leader(

@@ -176,6 +176,13 @@ class QueueContext:
             and not view.partitions[0].deleted
         )
 
+    @property
+    def is_topic_replaced(self) -> bool:
+        """Whether the topic in which the queue was opened has been deleted, and a new one has its name. Safe
+        to read from any thread.
+        """
+        return self.cluster.cache.topics.get(self.topic, self._view) is not self._view
+
     async def _open(self) -> TopicView:
         """Look up the topic, and create the queue in the partitions in which this handle has not opened it
         yet.
@@ -187,7 +194,9 @@ class QueueContext:
         # The view is a new object the first time, and after the topic was recreated.
         is_new_topic = view is not self._view
         partition_count = len(view.partitions)
+        ids = TaskIds(self.cluster, view) if is_new_topic else self.ids
         try:
+            await self._load_ids(ids, partition_count)
             await self._open_partitions(view, first_unopened=0 if is_new_topic else self._opened_partitions)
         except PermissionDenied:
             pass  # This user may add tasks but may not create the queue. The workers will create it instead.
@@ -195,12 +204,15 @@ class QueueContext:
             return await self._open()
 
         if is_new_topic:
-            self.ids = TaskIds(self.cluster, view)
+            self.ids = ids
             self.results = ResultTopic(self.cluster, view)
             self.dead_letters = _QueueDeadLetterTopics(self.cluster, self.topic, self._adopted_topics)
         self._view = view
         self._opened_partitions = partition_count
         return view
+
+    async def _load_ids(self, ids: TaskIds, partition_count: int) -> None:
+        await ids.load(range(partition_count))
 
     async def _open_partitions(self, view: TopicView, *, first_unopened: int) -> None:
         """Create the queue in the topic's partitions from ``first_unopened`` on."""
@@ -378,6 +390,9 @@ class InspectionContext(QueueContext):
     async def open_in(self, partitions: Iterable[PartitionView], **fields: Any) -> list[AlterQueueResponse]:
         """Do nothing, because creating the queue is left to the workers."""
         return []
+
+    async def _load_ids(self, ids: TaskIds, partition_count: int) -> None:
+        """Do nothing, so that inspecting one task does not need the leaders of all partitions."""
 
 
 _contexts: weakref.WeakSet[QueueContext] = weakref.WeakSet()

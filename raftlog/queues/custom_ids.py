@@ -22,12 +22,15 @@ from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
 from raftlog.queues.task import TaskId
 from raftlog.record.codec import BatchBuilder
+from raftlog.record.id_checksums import CHECKSUM_PATTERN
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, TOKEN_PATTERN, Headers
 
 ID_CHARS_MAX: Final = 200
 _RESERVED_POLL_S: Final = 0.02
-_GENERATED_ID_PATTERN: Final = re.compile(r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}" f"(-{TOKEN_PATTERN})?")
+_GENERATED_ID_PATTERN: Final = re.compile(
+    r"[0-9]{1,9}-[0-9]{1,18}-[0-9]{13}" f"(-{TOKEN_PATTERN}|-{CHECKSUM_PATTERN})?"
+)
 
 
 def is_valid_custom_id(given: Any) -> bool:

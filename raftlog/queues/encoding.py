@@ -21,7 +21,6 @@ from raftlog.errors import (
     SerializationError,
 )
 from raftlog.queues.context import QueueContext
-from raftlog.queues.task import TaskId
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.encoding import check_is_list, encode_key, encode_result, encode_value, has_fields
 from raftlog.record.rows import as_bytes
@@ -32,9 +31,8 @@ from raftlog.record.task_records import (
     PRIORITY_HEADER,
     PRIORITY_MAX,
     TOKEN_HEADER,
-    token_of,
 )
-from raftlog.record.types import BatchRange, GivenHeaders, RecordMetadata
+from raftlog.record.types import GivenHeaders
 from raftlog.serde import json
 from raftlog.util import json_values
 from raftlog.util.units import Span, seconds_of
@@ -229,20 +227,6 @@ def _fields_dropped_by_model(result: dict[Any, Any], model: Any, kept: Any) -> l
 def _has_path(value: Any, path: tuple[int | str, ...]) -> bool:
     """Return whether nested dicts and lists have an element at this sequence of keys and indexes."""
     return type(call_guarded(partial(reduce, getitem, path), value)) is not Raised
-
-
-def task_id_of(written: RecordMetadata, headers: Iterable[Header]) -> str:
-    """Return the id of a task that was just written with these headers."""
-    return str(TaskId(written.partition, written.offset, written.timestamp_ms, token_of(headers)))
-
-
-def task_ids_of(written: Iterable[BatchRange], time_ms: int) -> list[str]:
-    """Return the ids of tasks that were just written, all with the timestamp ``time_ms``."""
-    return [
-        f"{batch.partition}-{offset}-{time_ms}"
-        for batch in written
-        for offset in range(batch.base_offset, batch.base_offset + batch.count)
-    ]
 
 
 def _encode_key(key: Any) -> bytes | None:

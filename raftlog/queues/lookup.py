@@ -392,11 +392,15 @@ class TaskLookup:
             status = TaskStatus(result.state.decode(errors="replace"), note=result.reason)
         return task_id, status
 
-    async def prepare_link(self, task_id: str) -> Callable[[str], Output] | None:
+    async def prepare_link(self, original: TaskId) -> Callable[[str], Output] | None:
         """Return a function that builds the link from a failed task to its successor (see ``successors``).
         Return None if the task does not count as failed, or if the queue keeps no results.
         """
-        task = await self.find(task_id)
+        view = await self._open()
+        if original.partition >= len(view.partitions):  # The topic was recreated with fewer partitions.
+            return None
+        await self.context.ids.load([original.partition])
+        task = await self.find(str(self.context.ids.issue(original)))
         row, queue = report = await self._query_leader(task)
         results = self.context.results
         if row.state != FINISHED or not (self._keeps_results(queue) and await results.exists()):

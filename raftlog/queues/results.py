@@ -543,7 +543,9 @@ class Results:
         result = await self._wait(reader, task, scope, finished_row=ended, deadline=deadline)
         if result is None:
             return None
-        if result.token and task.token not in (None, result.token):
+        # An id with a token has no checksum, so a made-up token must not find the result of an ordinary task.
+        # A task that has ended without a stored result has no token to compare.
+        if (result.token or result.value or result.reason) and task.token not in (None, result.token):
             raise unknown_task(task, self._topic.source)
         if result.state != FAILED:
             return result

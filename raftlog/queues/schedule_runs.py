@@ -10,7 +10,7 @@ from raftlog.errors import ConfigError
 from raftlog.net.rpc import OFFSET_LATEST
 from raftlog.queues.browsing import current_topic
 from raftlog.queues.core import PUT_SETTINGS
-from raftlog.queues.encoding import task_id_of
+from raftlog.queues.task_ids import load_task_ids
 from raftlog.record.schedule import NAME_HEADER, PARTITION, TIME_HEADER
 from raftlog.util.commands import shell_command
 
@@ -32,9 +32,10 @@ async def run_schedule(cluster: ClusterClient, topic: str, name: str) -> str:
         view = (await current_topic(cluster, topic)).partitions[PARTITION]
         await finder.read_at(view, await finder.find(view, OFFSET_LATEST), 1)
 
+    ids = await load_task_ids(cluster, topic)
     key = name.encode()
     now_ms = cluster.runtime.wall_ms()
     headers = [*schedule.headers, (NAME_HEADER, key), (TIME_HEADER, b"%d" % now_ms)]
     async with Producer(cluster, PUT_SETTINGS) as producer:
         delivery = await producer.send(topic, schedule.value, key=key, headers=headers, partition=PARTITION)
-        return task_id_of(await delivery, headers)
+        return ids.of_written(await delivery, headers)

@@ -50,7 +50,7 @@ class SuccessorLinks:
             original = original_record(letter)
             if lookup is not None and original is not None and original.topic == self._topic:
                 with suppress(UnknownTask):
-                    if (link := await lookup.prepare_link(str(TaskId.of(original)))) is not None:
+                    if (link := await lookup.prepare_link(TaskId.of(original))) is not None:
                         links[letter.offset] = link
 
         try:

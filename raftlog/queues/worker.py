@@ -91,6 +91,7 @@ class Worker:
 
         self._context = context
         self._topic = topic
+        self._ids = context.ids
         self._fetcher = TaskFetcher(context, topic, self)
         self._clock_s = context.cluster.runtime.clock_s
         self._unconfirmed_tasks: set[Task] = set()
@@ -533,6 +534,7 @@ class Worker:
                     is_suspect=row.is_suspect,
                     _term=term,
                     _owner=self._owner,
+                    _ids=self._ids,
                     _start_deadline=start_deadline,
                     _state=FETCHED,
                 )

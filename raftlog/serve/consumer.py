@@ -14,10 +14,11 @@ import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftlog import Queue, Task
-from raftlog.api.extension import DELAY_MAX_S, WorkThreads
+from raftlog.api.extension import DELAY_MAX_S, WorkThreads, issue_task_id
 from raftlog.errors import RaftlogError, SerializationError
 from raftlog.serve.messages import Call, UnknownHandler, UnreadableTask, decode_call, encode
 from raftlog.util.visible import warn_with_traceback
@@ -129,7 +130,7 @@ class Consumer:
     def _call_handler(self, task: Task) -> bytes | Awaitable[bytes | None] | None:
         """Call the task's handler, and return the encoded result or an awaitable for it."""
         try:
-            call = decode_call(task)
+            call = decode_call(task, partial(issue_task_id, self._queue))
             handler = self._handlers.get(call.name)
             if handler is None:
                 raise UnknownHandler(f"no handler is registered for task {call.name!r}")

@@ -161,11 +161,15 @@ def encode_call(name: str, args: Any, kwargs: Any, *, keeps_types: bool) -> byte
     return encode(call, f"an argument of task {name!r}", keeps_types=keeps_types)
 
 
-def decode_call(task: Record) -> Call:
+def decode_call(task: Record, issue_id: Callable[[str, TaskId], str]) -> Call:
     """Parse a task record into a handler call.
 
     A dead letter can be processed as a task too. Its handler gets the same string arguments as with Celery's
     adapter: the task's id, the error message, args, kwargs, and the full error.
+
+    Args:
+        task: the record.
+        issue_id: returns the id of a task in a topic, with its checksum.
 
     Raises:
         UnreadableTask: the record is not a valid task.
@@ -203,7 +207,9 @@ def decode_call(task: Record) -> Call:
     # The record is a dead letter. Use the id that the caller gave the task, or else rebuild the id that
     # ``put`` returned for it.
     own_id = (headers.get(ID_HEADER) or b"").decode(errors="replace")
-    task_id = own_id or str(TaskId(dead_partition, dead_offset, task.timestamp_ms, token_of(task.headers)))
+    topic = (headers.get(f"{_DEAD_HEADER_PREFIX}topic") or b"").decode(errors="replace")
+    original = TaskId(dead_partition, dead_offset, task.timestamp_ms, token_of(task.headers))
+    task_id = own_id or issue_id(topic, original)
     return _dead_letter_call(call, task_id, dead_error.decode(errors="replace"))
 
 

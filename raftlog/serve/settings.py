@@ -60,7 +60,7 @@ class TaskQueueConfig(Settings):
     default.
     """
     version: Literal[1, 2] = 1
-    """Use 2, in callers and consumers alike. With 2, task ids cannot be guessed (see ``private_ids`` of a
+    """Use 2, in callers and consumers alike. With 2, task ids are private (see ``private_ids`` of a
     queue), and ``async`` handlers run on the replica's event loop. Bytes, datetimes, dates, times, decimals
     and UUIDs keep their types in arguments and results. With 1, those values become strings, and ``async``
     handlers share a separate event loop.

@@ -49,7 +49,7 @@ def test_dead_letters_are_listed_retried_and_removed_individually():
 
         (outcome,) = retry(world, [b.id, b.id])
         again = world.read(TOPIC)[-1]
-        assert outcome.task == f"0-{again.offset}-{again.timestamp_ms}"
+        assert outcome.task.startswith(f"0-{again.offset}-{again.timestamp_ms}-")
         assert (again.key, again.value) == (b"k", b"b")
         assert again.headers == (("by", b"me"), ("task.only_for", f"{TOPIC}/workers".encode()))
         removed = world.use(lambda log: log.remove_dead_letters(TOPIC, [c.id, b.id]))

@@ -67,7 +67,8 @@ def test_workers_get_tasks_on_time_without_a_process_that_puts_them():
         )
         (schedule,) = described(world)
         assert (schedule.last_ms, schedule.next_ms) == (first_ms + 10_000, first_ms + 15_000)
-        assert schedule.last_task == f"0-{last.offset}-{last.timestamp_ms}"
+        assert schedule.last_task.startswith(f"0-{last.offset}-{last.timestamp_ms}-")
+        assert world.use(lambda log: log.describe_task(TOPIC, schedule.last_task), "reader").value == b"v"
 
 
 @pytest.mark.slow

@@ -132,7 +132,7 @@ def test_missing_task_or_queue_is_rejected_and_not_created():
             await log.describe_task(TOPIC, task_id, "typo")
         with pytest.raises(ConfigError, match="dead letters"):
             await log.tasks(TOPIC, state="failed")
-        time_ms = task_id.rpartition("-")[2]
+        time_ms = task_id.split("-")[2]
         for wrong in ("typo", f"0-9-{time_ms}", f"5-0-{time_ms}", "0-0-1000000000000"):
             with pytest.raises(UnknownTask):
                 await log.remove_task(TOPIC, wrong)

@@ -9,9 +9,11 @@ import asyncio
 import pytest
 
 import raftlog
+from raftlog import aio
 from raftlog.errors import PermissionDenied, TaskCancelled, TaskFailed, UnknownTask
 from raftlog.queues.task import TaskId
 from raftlog.queues.task_ids import TaskIds
+from raftlog.record.id_checksums import checksum_of, ids_of_range
 from raftlog.testing.local_cluster import LocalCluster
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 
@@ -242,8 +244,91 @@ def test_users_with_the_permissions_of_earlier_releases_get_results_and_retry(on
             with pytest.raises(UnknownTask):
                 queue.result(done.rpartition("-")[0])
             with pytest.raises(PermissionDenied):
-                queue.inspect(failed.rpartition("-")[0])
+                queue.inspect(failed)
         with raftlog.connect(servers=cluster.servers, user="operator", password="secret") as operator:
             (outcome,) = operator.retry_dead_letters("videos", "all")
         assert [each.id for each in log.tasks("videos")] == [outcome.task]
         assert "will not lead to the new tasks" in caplog.text
+
+
+async def assert_not_guessable(log, queue, task_id):
+    task = TaskId.parse(task_id)
+    assert task.checksum
+    for guess in (task._replace(checksum=""), task._replace(checksum="k" + "0" * 16)):
+        await assert_unknown(log, queue, str(guess))
+    with pytest.raises(UnknownTask):
+        await queue.result(str(task._replace(token="t" + "0" * 32)))
+
+
+@pytest.mark.quick_cases("True")
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_id_cannot_be_derived_from_another(is_deleted):
+    async def use(log):
+        async with log.queue(TOPIC) as queue:
+            ids = [await queue.put(b"a"), *await queue.put_many([b"b"] * 20)]
+            assert [each.id for each in await log.tasks(TOPIC)] == ids
+            tasks = await take_all(queue)
+            assert [task.id for task in tasks] == ids[: len(tasks)]
+            for task in tasks:
+                task.done(b"result")
+            await queue.flush()
+        if is_deleted:
+            world.cluster.invariants.groups[world.topic_id, 0].requested_starts.add(2)
+            await log.delete_records(TOPIC, {(TOPIC, 0): 2})
+
+        own, other = map(TaskId.parse, ids[:2])
+        async with log.queue(TOPIC) as queue:
+            await assert_unknown(log, queue, str(other._replace(checksum=own.checksum)))
+            await assert_not_guessable(log, queue, ids[1])
+            assert await queue.result(ids[1]) == b"result"
+        assert len({TaskId.parse(each).checksum for each in ids}) == len(ids)
+
+    with QueueWorld(1) as world:
+        world.use(use)
+
+
+def test_tasks_from_before_the_first_checksum_keep_their_plain_ids_also_after_a_restart():
+    async def put_as_an_earlier_release(log):
+        async with log.producer() as producer:
+            written = await (await producer.send(TOPIC, b"old"))
+        async with log.queue(TOPIC) as queue:
+            return f"0-0-{written.timestamp_ms}", await queue.put(b"new")
+
+    async def use(log):
+        async with log.queue(TOPIC) as queue:
+            tasks = await take_all(queue)
+            assert [task.id for task in tasks] == [old, new]
+            for task in tasks:
+                task.done(task.value.upper())
+            assert await queue.result(old) == b"OLD"
+            await assert_not_guessable(log, queue, new)
+
+    with QueueWorld(1) as world:
+        old, new = world.use(put_as_an_earlier_release)
+        world.restart_all()
+        world.use(use)
+
+
+def test_a_put_into_a_recreated_topic_returns_a_valid_id():
+    async def use(log):
+        async with (
+            log.queue(TOPIC) as queue,
+            aio.Log(world.cluster.bootstrap, lambda _: world.cluster.client("user")) as other,
+        ):
+            await queue.put(b"first")
+            await other.delete_topic(TOPIC)
+            await other.create_topic(TOPIC)
+            task_id = await queue.put(b"second")
+            assert (await other.describe_task(TOPIC, task_id)).value == b"second"
+
+    with QueueWorld(1) as world:
+        world.use(use)
+
+
+@pytest.mark.parametrize("offsets", [range(1), range(15, 17), range(5, 70), range(32, 48)])
+def test_the_ids_of_a_batch_are_those_of_its_single_tasks(offsets):
+    singles = [
+        str(TaskId(3, offset, 1000, checksum=checksum_of(bytes(16), 3, offset, 1000))) for offset in offsets
+    ]
+    assert ids_of_range(bytes(16), 3, offsets, 1000) == singles
+    assert set(singles).isdisjoint(ids_of_range(b"another topic id", 3, offsets, 1000))

@@ -15,6 +15,9 @@ from typing import Any
 import pytest
 from waiting import until
 
+from raftlog.queues.task import TaskId
+from raftlog.record.id_checksums import checksum_of
+
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
     from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
@@ -129,9 +132,10 @@ def test_failed_tasks_are_retried_and_then_dead_lettered(configure: Configures, 
     failed = configure(queue_name="failed")
     with Replica(failed, Letters), log.consumer("failed") as consumer:
         letter = next(consumer.records(until="end"))
-        told = ended(
-            instantiate_adapter_from_config(failed), f"0-{letter.offset}-{letter.timestamp_ms}"
-        ).result
+        topic_id = bytes.fromhex(log.describe_topic("failed").topic_id)
+        place = 0, letter.offset, letter.timestamp_ms
+        letter_id = str(TaskId(*place, checksum=checksum_of(topic_id, *place)))
+        told = ended(instantiate_adapter_from_config(failed), letter_id).result
     assert told == [broken, "cannot read broken", "['broken']", "{}", "ValueError: cannot read broken"]
 
 
@@ -243,7 +247,7 @@ def test_priorities_and_custom_ids(configure: Configures, log: Log) -> None:
         assert ended(queue, "broken").status == "FAILURE"
     assert calls == ["high", "broken", "low"]
     with log.consumer(f"{config.queue_name}.dead") as letters:
-        assert decode_call(next(letters.records(until="end"))).args[0] == "broken"
+        assert decode_call(next(letters.records(until="end")), lambda _, task: str(task)).args[0] == "broken"
 
 
 @pytest.mark.quick_cases("key_rate_limit")

@@ -69,7 +69,9 @@ def replica_on_a_loop(config: Any, deployment: type[Any]) -> Iterator[Any]:
 
 
 def call_of(value: bytes) -> messages.Call:
-    return messages.decode_call(Record("tasks", 0, 0, 0, None, value, (("task", b"echo"),)))
+    return messages.decode_call(
+        Record("tasks", 0, 0, 0, None, value, (("task", b"echo"),)), lambda _, task: str(task)
+    )
 
 
 def test_types_are_kept_also_inside_a_dataclass() -> None:

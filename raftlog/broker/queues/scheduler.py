@@ -18,6 +18,7 @@ from raftlog.net.rpc_schedules import ScheduleRow
 from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, stamped, with_max_timestamp
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.frame import BATCH
+from raftlog.record.id_checksums import checksum_of
 from raftlog.record.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.state.schedules import AnnounceOccurrence, ScheduleState
@@ -98,7 +99,16 @@ class Scheduler:
         except ConfigError as error:
             next_ms = None
             problem = error.message
-        return ScheduleRow(schedule, next_ms, state.last, problem)
+        return ScheduleRow(schedule, next_ms, state.last, problem, self._last_checksum(state))
+
+    def _last_checksum(self, state: ScheduleState) -> str:
+        """Return the checksum in the id of the schedule's latest task, or "" if there is none."""
+        checksums_from = self._replica.machine.id_checksums_from
+        if state.last is None or checksums_from is None:
+            return ""
+        _, offset, time_ms = state.last
+        spec = self._replica.log.spec
+        return checksum_of(spec.topic_id, spec.partition, offset, time_ms) if offset >= checksums_from else ""
 
     @property
     def _states(self) -> dict[str, ScheduleState]:

@@ -17,6 +17,8 @@ from raftlog.net import rpc
 from raftlog.net.network import Runtime
 from raftlog.record.batch import iter_batches
 from raftlog.record.find_time import find_time
+from raftlog.state.partition import RequireIdChecksums
+from raftlog.util.futures import resolve
 
 _READ_BYTES: Final = 256 << 10
 
@@ -74,6 +76,9 @@ async def _answer_query(
             replica.check_readable(begin)
             return rpc.OffsetAnswer(None, begin, -1)
 
+        if query.timestamp_ms == rpc.OFFSET_ID_CHECKSUMS:
+            return rpc.OffsetAnswer(None, await _find_id_checksums(replica), -1)
+
         # A client that reads to the end must get every record that was acknowledged before this request,
         # including those acknowledged by a newer leader.
         await replica.confirm_leadership()
@@ -90,6 +95,18 @@ async def _answer_query(
         return rpc.OffsetAnswer(None, end, -1, replica.held_back.committed_end)
     except RaftlogError as error:
         return rpc.OffsetAnswer(read_error(error), -1, -1)
+
+
+async def _find_id_checksums(replica: PartitionReplica) -> int:
+    """Return the offset from which task ids have a checksum. If there is none yet, make it the end."""
+    # The offset never changes once it is committed, so reading it needs no confirmation of the leadership.
+    if replica.machine.id_checksums_from is None:
+        applied: asyncio.Future[RaftlogError | None] = asyncio.get_running_loop().create_future()
+        replica.queue_command(RequireIdChecksums(), lambda _, error: resolve(applied, error))
+        if (error := await applied) is not None:
+            raise error
+    assert replica.machine.id_checksums_from is not None, "the command has been applied"
+    return replica.machine.id_checksums_from
 
 
 async def find_end(host: OffsetHost, replica: PartitionReplica, isolation: int) -> int:

@@ -311,8 +311,10 @@ def _describe(topic: str, row: ScheduleRow) -> ScheduleDescription:
     last_ms = last_task = None
     if row.last is not None:
         last_ms, offset, timestamp_ms = row.last
-        # A task's id consists of its record's partition, offset and timestamp.
+        # A task's id consists of its record's partition, offset and timestamp, and usually a checksum.
         last_task = f"{PARTITION}-{offset}-{timestamp_ms}"
+        if row.last_checksum:
+            last_task += f"-{row.last_checksum}"
 
     schedule = row.schedule
     return ScheduleDescription(
