@@ -113,7 +113,7 @@ async def serve(folder: Path, address: str) -> None:
     open_files.raise_open_file_limit()
     raise_gc_thresholds()
     keep_freed_memory()
-    config = BrokerConfig(kafka_port=0, kafka_host=address)
+    config = BrokerConfig(kafka_port=0, kafka_host=address, kafka_login="optional")
     place = BrokerPlace(host=address, node_id=folder.name)
     broker = await start_broker(real_runtime(), RealDisk(folder), config=config, place=place)
     await start_listener(broker)

@@ -6,10 +6,9 @@ data_dir: /data/raftlog
 replace_after: 10m # longer than a reboot, so that a rebooted machine keeps its broker
 config:
   native_port: 9090
-  # Before you open the port for Kafka clients, require logins. docs/operate/security.md explains TLS and permissions.
+  # Kafka clients on other machines must log in, so add a user. docs/operate/security.md explains TLS and permissions.
   #
   #     raftlog users add ann
-  #     raftlog security --login required --yes
   #
   # kafka_port: 9092
   # kafka_host: 0.0.0.0

@@ -164,7 +164,9 @@ def remove(
         str | None,
         typer.Option("--from", metavar="ADDRESS", help="The address from which the user connects."),
     ] = None,
-    every: Annotated[bool, flag_option("--all", help="Remove every ACL.")] = False,
+    every: Annotated[
+        bool, flag_option("--all", help="Remove every ACL, so that all users may do everything.")
+    ] = False,
     cluster: ClusterOption = "default",
     yes: YesOption = False,
 ) -> None:
@@ -194,8 +196,9 @@ def remove(
         # Only print the consequences here. The question below is asked whether or not there are any.
         confirm(find_consequences(security, acls=remaining), yes=True)
         if not yes:
-            ask("Remove this ACL?" if len(chosen) == 1 else f"Remove these {len(chosen)} ACLs?")
-        log.remove_acls(chosen)
+            which = "this ACL" if len(chosen) == 1 else f"these {len(chosen)} ACLs"
+            ask(f"Remove {which}, so that all users may do everything?" if every else f"Remove {which}?")
+        log.remove_acls(chosen, allow_everything=every)
     console().print(f"removed {len(chosen)}")
 
 

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from raftlog.cli import session, start_flags
-from raftlog.cli.advice import suggest
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S
@@ -22,7 +21,6 @@ from raftlog.errors import ConfigError
 from raftlog.util.units import format_rounded_size
 
 if TYPE_CHECKING:
-    from raftlog.api.log import Log
     from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
     from raftlog.client.admin.health import Problem
 
@@ -180,32 +178,8 @@ def start(
 
         for problem in certificates(described):
             say(f"warning: {problem}")
-        warn_if_kafka_port_is_open(log, described)
     finally:
         log.close()
-
-
-def warn_if_kafka_port_is_open(log: Log, described: ClusterDescription) -> None:
-    """Print a warning if other machines can use the Kafka port without logging in."""
-    if is_kafka_port_exposed(described) and log.describe_security().settings.login != "required":
-        say(
-            "warning: any client that can reach the Kafka port may read, write and delete everything: "
-            f"restrict access with {suggest('raftlog users add')} and "
-            f"{suggest('raftlog security --login required')}"
-        )
-
-
-def is_kafka_port_exposed(described: ClusterDescription) -> bool:
-    """Return whether any broker's Kafka port listens beyond localhost without ``kafka_login="required"``."""
-    settings_by_broker = [broker.settings or {} for broker in described.brokers]
-    hosts_without_login = {
-        str(settings.get("kafka_host", "localhost"))
-        for settings in settings_by_broker
-        if settings.get("kafka_login") != "required"
-    }
-    return any(
-        host not in ("localhost", "::1") and not host.startswith("127.") for host in hosts_without_login
-    )
 
 
 def directory_of(named: Path) -> str:

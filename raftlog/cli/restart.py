@@ -8,7 +8,6 @@ import typer
 
 from raftlog.cli import session, start_flags
 from raftlog.cli.advice import suggest
-from raftlog.cli.cluster import warn_if_kafka_port_is_open
 from raftlog.cli.durations import duration_option
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import postpone_interrupts, warn_if_interrupted
@@ -99,7 +98,6 @@ def restart(
         count = len(restarted)
         done = f"{count} broker{'' if count == 1 else 's'} restarted" if count else "no broker had to restart"
         console().print(f"cluster {cluster} has its options: {done}", markup=False)
-        warn_if_kafka_port_is_open(log, log.describe_cluster())
 
 
 def changed_options(running: StartOptions, changes: StartOptions) -> StartOptions:

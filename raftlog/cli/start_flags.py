@@ -36,7 +36,8 @@ KafkaHost = Annotated[
     str | None,
     typer.Option(
         metavar="ADDRESS",
-        help="Bind the Kafka port to this address; 0.0.0.0 means all interfaces. Default: 127.0.0.1.",
+        help="Bind the Kafka port to this address; 0.0.0.0 means all interfaces. Unless it is a loopback "
+        "address, clients must log in. Default: 127.0.0.1.",
     ),
 ]
 KafkaAdvertised = Annotated[

@@ -11,6 +11,7 @@ import typer
 
 from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_user
+from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
 from raftlog.cli.questions import ask
 from raftlog.cli.security import YesOption
@@ -75,11 +76,18 @@ def list_users(
 
 
 @app.command(context_settings=_ALLOW_EXTRA_ARGS)
-def add(ctx: typer.Context, user: UserArgument, cluster: ClusterOption = "default") -> None:
+def add(
+    ctx: typer.Context,
+    user: UserArgument,
+    keep_acls: Annotated[
+        bool, flag_option("--keep-acls", help="Let the user have the ACLs that already exist for this name.")
+    ] = False,
+    cluster: ClusterOption = "default",
+) -> None:
     """Add a user. The password is prompted for, or read from a pipe or from RAFTLOG_NEW_PASSWORD."""
     password = _password(user, ctx.args)
     with connected(ctx, cluster) as log:
-        log.add_user(user, password)
+        log.add_user(user, password, keep_acls=keep_acls)
         console().print(f"user {user} can log in", markup=False)
         # A user who may add users is not necessarily allowed to read the settings.
         with contextlib.suppress(PermissionDenied):

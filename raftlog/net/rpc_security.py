@@ -76,6 +76,8 @@ class AlterUserRequest(Request[AlterUserResponse], frozen=True):
     """If True, the passwords of mechanisms that are not listed are removed."""
     exists: bool | None = None
     """True if the user must already exist, False if the user must not, and None if either is fine."""
+    keep_acls: bool = False
+    """If True, a new user may have a name to which ACLs already grant something."""
 
     api = 72
     response = AlterUserResponse
@@ -92,6 +94,8 @@ class AlterAclsRequest(Request[AlterAclsResponse], frozen=True):
 
     added: tuple[Acl, ...]
     removed: tuple[AclFilter, ...] = ()
+    allow_everything: bool = False
+    """If True, the request may remove the last ACL, after which every user may do everything."""
 
     api = 73
     response = AlterAclsResponse

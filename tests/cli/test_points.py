@@ -45,7 +45,7 @@ def test_points_are_kept_named_listed_and_given_up(tmp_path):
         run("acls allow ann read topic orders --yes")
         run("archive mark v8 --keep 30d")
         cluster.log.remove_user("ann")
-        cluster.log.remove_acls(cluster.log.describe_security().acls)
+        cluster.log.remove_acls(cluster.log.describe_security().acls, allow_everything=True)
         cluster.log.delete_topic("orders")
         run("archive mark v9")
         assert "the newest point at or before" in run("archive mark copy --at now")

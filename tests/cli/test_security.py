@@ -39,7 +39,7 @@ def _without_rules(cluster: LocalCluster) -> Iterator[None]:
     yield
     log = cluster.log
     found = log.describe_security()
-    log.remove_acls(found.acls)
+    log.remove_acls(found.acls, allow_everything=True)
     for user in found.users:
         log.remove_user(user)
     for quota in found.quotas:
@@ -92,9 +92,12 @@ def test_adding_the_first_acl_and_removing_the_last_need_confirmation(
     ok(run("acls", "allow", "ann", "read", "topics", input="y\n"))
     ok(run("acls", "allow", "ann", "read", "groups"))
     ok(run("acls", "remove", "ann", "read", "groups", input="y\n"))
-    result = run("acls", "remove", "ann", input="n\n")
-    assert "no ACL will be left" in result.stderr
+    assert "raftlog acls remove --all" in refused(run("acls", "remove", "ann", "--yes"))
+    assert "all users may do everything?" in run("acls", "remove", "--all", input="n\n").stderr
     assert len(cluster.log.describe_security().acls) == 1
+
+    assert "raftlog users add --keep-acls ann" in refused(run("users", "add", "ann", input="a password\n"))
+    ok(run("users", "add", "--keep-acls", "ann", input="a password\n"))
 
 
 def test_listed_acl_lines_can_recreate_and_remove_the_same_acls(run: Run, cluster: LocalCluster) -> None:

@@ -185,5 +185,5 @@ def test_a_hidden_stage_cannot_be_told_from_a_missing_one_until_it_is_allowed(ch
             chain.log.allow("ann", *permission)
             until("the stage is visible", lambda: HIDDEN_STAGE in mine.groups())
             assert check() == 0
-            chain.log.remove_acls({*chain.log.describe_security().acls} - {*before})
+            chain.log.remove_acls({*chain.log.describe_security().acls} - {*before}, allow_everything=True)
             until("the stage is hidden", lambda: HIDDEN_STAGE not in mine.groups())

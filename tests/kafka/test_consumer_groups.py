@@ -126,7 +126,7 @@ def test_regex_subscription_matches_only_topics_that_the_member_may_see(
         assert f"{group}.secret" not in {each.topic for each in found.members[0].partitions}
         one.leave()
     finally:
-        log.remove_acls(log.describe_security().acls)
+        log.remove_acls(log.describe_security().acls, allow_everything=True)
 
 
 def test_invalid_heartbeats_are_rejected(cluster: LocalCluster, group: str) -> None:

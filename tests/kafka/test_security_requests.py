@@ -48,7 +48,7 @@ def cluster(shared: LocalCluster) -> Iterator[LocalCluster]:
     shared.log.alter_security({"super_users": ["User:ANONYMOUS"]})
     yield shared
     found = shared.log.describe_security()
-    shared.log.remove_acls(found.acls)
+    shared.log.remove_acls(found.acls, allow_everything=True)
     for name in found.users:
         shared.log.remove_user(name)
     for quota in found.quotas:
@@ -150,9 +150,14 @@ def test_thousands_of_acls(cluster: LocalCluster, client: Client) -> None:
         ErrorCode.none
     }
     assert len(client.ask("describe_acls", 3, **chosen_by()).resources) == 3_000
-    (result,) = client.ask("delete_acls", 3, filters=[chosen_by(principal_filter="User:ann")]).filter_results
+    of_ann = [chosen_by(principal_filter="User:ann")]
+    (result,) = client.ask("delete_acls", 3, filters=of_ann).filter_results
+    assert "cannot remove the last ACL" in result.error_message
+
+    cluster.log.allow("bob", "read", "topics")
+    (result,) = client.ask("delete_acls", 3, filters=of_ann).filter_results
     assert len(result.matching_acls) == 3_000
-    assert listed(cluster) == []
+    assert listed(cluster) == ["allow bob read topics"]
 
 
 # -- passwords -----------------------------------------------------------------------------------------------
@@ -288,6 +293,7 @@ def test_confluent_kafka(cluster: LocalCluster) -> None:
     )
     assert client.describe_acls(anything).result(PATIENCE_S) == [binding]
     assert listed(cluster) == ["allow ann write topic orders --prefix"]
+    cluster.log.allow("bob", "read", "group", "bob")  # The last ACL cannot be removed.
     assert result(client.delete_acls([anything])) == [binding]
 
     info = ScramCredentialInfo(ScramMechanism.SCRAM_SHA_256, 8192)
@@ -312,6 +318,7 @@ def test_kafka_python(cluster: LocalCluster) -> None:
         assert client.create_acls([acl]) == {"succeeded": [acl], "failed": []}
         assert listed(cluster) == ["allow ann read group billing --from 10.0.0.7"]
         assert client.describe_acls(acl) == ([acl], kafka_errors.NoError)
+        cluster.log.allow("bob", "read", "topics")  # The last ACL cannot be removed.
         ((chosen, removed, error),) = client.delete_acls([acl])
         assert (chosen, removed, error) == (acl, [acl], kafka_errors.NoError)
 

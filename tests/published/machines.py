@@ -131,6 +131,7 @@ class Machines:
         config = dict(self.config)
         if "kafka_port" in config:
             config["kafka_host"] = host.address
+            config.setdefault("kafka_login", "optional")
         log = self._log_of(broker)
         with self._lock:
             log.touch()

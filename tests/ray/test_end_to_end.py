@@ -356,5 +356,5 @@ def test_tasks_and_actors_with_a_token_have_its_users_permissions(
             ray.get(attempt.remote(token_of("ann")[:-4], "streams"), timeout=PATIENCE_S)
         assert values_of(log, "payroll") == [b"before"]
     finally:
-        log.remove_acls(log.describe_security().acls)
+        log.remove_acls(log.describe_security().acls, allow_everything=True)
         log.alter_security(dict.fromkeys(settings))

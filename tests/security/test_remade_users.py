@@ -32,7 +32,7 @@ def test_connections_of_a_removed_user_never_get_the_new_users_permissions(passw
                 await former.describe_topic(TOPIC)
                 (connection,) = former._cluster.connections.open_connections()
                 await admin.remove_user("ann")
-                await admin.add_user("ann", password)
+                await admin.add_user("ann", password, keep_acls=True)
                 await admin.allow("ann", "all", "topic", OTHER)
                 assert connection.closed
                 if password != "first":
@@ -52,7 +52,7 @@ def test_acls_and_quotas_belong_to_the_user_name() -> None:
                 await admin.set_quota({"producer_byte_rate": 1_000}, user="ann")
                 before = await admin.describe_security()
                 await admin.remove_user("ann")
-                await admin.add_user("ann", "second")
+                await admin.add_user("ann", "second", keep_acls=True)
                 after = await admin.describe_security()
                 assert (after.acls, after.quotas) == (before.acls, before.quotas)
                 async with log_in(world, "second") as log:

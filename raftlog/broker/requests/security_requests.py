@@ -25,13 +25,14 @@ from raftlog.net.rpc_security import (
 )
 from raftlog.net.server import Reply
 from raftlog.security.acl_syntax import check_acl, describe_acl, parse_user
-from raftlog.security.acls import Acl, AclFilter
+from raftlog.security.acls import Acl, AclFilter, Permission
 from raftlog.security.quotas import changed_limits
 from raftlog.security.scram import check_verifier
 from raftlog.security.settings import changed_settings
 from raftlog.security.users import ANONYMOUS, Client, User
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import ChangeAcls, Command, DropUser, PutUser, SetQuota, SetSecurity
+from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 Change: TypeAlias = AlterSecurityRequest | AlterUserRequest | AlterAclsRequest | AlterQuotaRequest
 AUDIT_ITEMS_MAX: Final = 20
@@ -106,7 +107,10 @@ class SecurityRequests:
 
     def _alter_user(self, request: AlterUserRequest, payload: memoryview, reply: Reply) -> None:
         def decide(staged: MetadataState) -> list[Command]:
-            return [_user_change(staged.users.get(request.name), request)]
+            command = _user_change(staged.users.get(request.name), request)
+            if request.name not in staged.users and not request.keep_acls:
+                _check_inherits_nothing(request.name, staged.acls)
+            return [command]
 
         self._change(request, decide, reply, lambda: AlterUserResponse(self._version))
 
@@ -119,6 +123,12 @@ class SecurityRequests:
             removed.extend(_match_acls(staged.acls, request.removed))
             gone = {acl for chosen in removed for acl in chosen}.difference(request.added)
             new = tuple(acl for acl in request.added if acl not in staged.acls)
+            if gone and not new and len(gone) == len(staged.acls) and not request.allow_everything:
+                remove_all = shell_command("raftlog acls remove --all", cluster=UNKNOWN_CLUSTER)
+                raise ConfigError(
+                    "cannot remove the last ACL, because without ACLs every user may do everything: add "
+                    f"another ACL first, or turn ACLs off with allow_everything=True or {remove_all}"
+                )
             return [ChangeAcls(new, tuple(sorted(gone)))] if new or gone else []
 
         self._change(request, decide, reply, lambda: AlterAclsResponse(self._version, removed))
@@ -212,6 +222,21 @@ def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Itera
             yield [exact_acl] if exact_acl in acls else []
         else:
             yield [acl for acl in acls if acl_filter.matches(acl)]
+
+
+def _check_inherits_nothing(name: str, acls: Iterable[Acl]) -> None:
+    """Raise ConfigError if ACLs grant something to a new user's name. They may be those of a removed user."""
+    principal = f"User:{name}"
+    granted = [acl for acl in acls if acl.principal == principal and acl.permission == Permission.ALLOW]
+    if granted:
+        remove = shell_command("raftlog acls remove", name, cluster=UNKNOWN_CLUSTER)
+        add = shell_command("raftlog users add --keep-acls", name, cluster=UNKNOWN_CLUSTER)
+        # The message has the advice too, because Kafka's clients get no hint.
+        raise ConfigError(
+            f"cannot add user {name!r}, who would inherit existing ACLs such as "
+            f"'{describe_acl(granted[0])}': remove them with {remove}, or keep them with keep_acls=True or "
+            f"{add}"
+        )
 
 
 def _user_change(stored_user: User | None, request: AlterUserRequest) -> Command:

@@ -94,14 +94,12 @@ def find_consequences(
 
 
 def _acl_warnings(old_acls: Collection[Acl], new_acls: Collection[Acl]) -> Iterator[str]:
-    """Warn if a change turns access control on or off, which the first and the last ACL do."""
+    """Warn if a change turns access control on, which the first ACL does."""
     if new_acls and not old_acls:
         yield (
             "this is the first ACL: from now on Kafka clients and other users may do only what ACLs allow; "
             "super users and programs in the Ray cluster may still do everything"
         )
-    elif old_acls and not new_acls:
-        yield "no ACL will be left, and without ACLs all users may do everything"
 
 
 def _settings_warnings(current: SecurityDescription, new_settings: SecurityConfig) -> Iterator[str]:
@@ -183,9 +181,18 @@ class SecurityMethods(ClusterMethods):
             logger.warning("%s", changed.doubt)
         return changed
 
-    async def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    async def add_user(
+        self, name: str, password: str, timeout: float = CALL_TIMEOUT_S, *, keep_acls: bool = False
+    ) -> None:
         """Create a user who logs in with a password. Only a verifier (a salted hash of the password) is sent
         to the cluster, never the password itself.
+
+        Args:
+            name: The user's name.
+            password: The user's password.
+            timeout: The timeout in seconds.
+            keep_acls: Accept that existing ACLs already allow something to this name, such as those of a
+                removed user. By default, that is a ConfigError.
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.
@@ -195,7 +202,7 @@ class SecurityMethods(ClusterMethods):
         cluster = self._cluster
         verifiers = await _verifiers(cluster, name, password)
         await _call_non_idempotent(
-            cluster, AlterUserRequest(name, verifiers, exists=False), timeout, UserExists
+            cluster, AlterUserRequest(name, verifiers, exists=False, keep_acls=keep_acls), timeout, UserExists
         )
 
     async def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
@@ -288,12 +295,16 @@ class SecurityMethods(ClusterMethods):
         )
         await _call_metadata_leader(self._cluster, AlterAclsRequest(acls), timeout)
 
-    async def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove ACLs. If no ACL remains, all users may do everything.
+    async def remove_acls(
+        self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S, *, allow_everything: bool = False
+    ) -> None:
+        """Remove ACLs.
 
         Args:
             acls: Items of ``describe_security().acls``. ACLs that no longer exist are ignored.
             timeout: The timeout in seconds.
+            allow_everything: Accept that no ACL remains, so that all users may do everything. By default,
+                removing the last ACL is a ConfigError.
 
         Raises:
             ConfigError, PermissionDenied: Nothing was changed.
@@ -307,7 +318,7 @@ class SecurityMethods(ClusterMethods):
         if not all(isinstance(acl, Acl) for acl in chosen):
             raise ConfigError("acls must be Acl objects, as listed in log.describe_security().acls")
         filters = tuple(map(AclFilter.of, chosen))
-        await _call_metadata_leader(self._cluster, AlterAclsRequest((), filters), timeout)
+        await _call_metadata_leader(self._cluster, AlterAclsRequest((), filters, allow_everything), timeout)
 
     async def set_quota(
         self,

@@ -639,16 +639,25 @@ class BlockingMethods(ABC):
         """
         return self._call(self._admin().alter_security(settings, timeout))
 
-    def add_user(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
+    def add_user(
+        self, name: str, password: str, timeout: float = CALL_TIMEOUT_S, *, keep_acls: bool = False
+    ) -> None:
         """Create a user who logs in with a password. Only a verifier (a salted hash of the password) is sent
         to the cluster, never the password itself.
+
+        Args:
+            name: The user's name.
+            password: The user's password.
+            timeout: The timeout in seconds.
+            keep_acls: Accept that existing ACLs already allow something to this name, such as those of a
+                removed user. By default, that is a ConfigError.
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.
             ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The user may have been created.
         """
-        self._call(self._admin().add_user(name, password, timeout))
+        self._call(self._admin().add_user(name, password, timeout, keep_acls=keep_acls))
 
     def set_password(self, name: str, password: str, timeout: float = CALL_TIMEOUT_S) -> None:
         """Change a user's password. Users may change their own password.
@@ -723,18 +732,22 @@ class BlockingMethods(ABC):
             self._admin().deny(user, operation, resource, name, prefix=prefix, host=host, timeout=timeout)
         )
 
-    def remove_acls(self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S) -> None:
-        """Remove ACLs. If no ACL remains, all users may do everything.
+    def remove_acls(
+        self, acls: Iterable[Acl], timeout: float = CALL_TIMEOUT_S, *, allow_everything: bool = False
+    ) -> None:
+        """Remove ACLs.
 
         Args:
             acls: Items of ``describe_security().acls``. ACLs that no longer exist are ignored.
             timeout: The timeout in seconds.
+            allow_everything: Accept that no ACL remains, so that all users may do everything. By default,
+                removing the last ACL is a ConfigError.
 
         Raises:
             ConfigError, PermissionDenied: Nothing was changed.
             ConnectionLost, RequestTimeout: The ACLs may have been removed.
         """
-        self._call(self._admin().remove_acls(acls, timeout))
+        self._call(self._admin().remove_acls(acls, timeout, allow_everything=allow_everything))
 
     def set_quota(
         self,

@@ -12,7 +12,6 @@ import pytest
 from waiting import until_passes
 
 import raftlog
-from raftlog.cli.cluster import is_kafka_port_exposed
 from raftlog.client.admin.descriptions import (
     BrokerDescription,
     ClusterDescription,
@@ -348,12 +347,6 @@ def test_unarchived_data_is_reported() -> None:
     taken = of_all(unsaved_s=3000, archive_taken_by="other")
     assert (taken.state, len(taken.problems)) == ("failing", 1)
     assert "cluster other has taken over the archive" in str(taken)
-
-
-@pytest.mark.parametrize(("host", "is_open"), [(None, False), ("127.0.0.1", False), ("0.0.0.0", True)])
-def test_exposed_kafka_port_is_detected(host, is_open) -> None:
-    settings = {} if host is None else {"kafka_host": host}
-    assert is_kafka_port_exposed(cluster(b1={"settings": settings})) is is_open
 
 
 def test_a_node_whose_loss_would_cost_a_majority_is_reported() -> None:

@@ -47,8 +47,8 @@ def test_users_acls_and_quotas_can_be_changed(cluster: LocalCluster) -> None:
 
     async def undo() -> None:
         async with aio.Log(log.bootstrap) as other:
-            await other.remove_acls(found.acls)
-            await other.remove_acls(found.acls)
+            await other.remove_acls(found.acls, allow_everything=True)
+            await other.remove_acls(found.acls, allow_everything=True)
             await other.set_quota({"producer_byte_rate": None}, user="ann")
             await other.alter_security({"super_users": None})
             await other.remove_user("ann")
