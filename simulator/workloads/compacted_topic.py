@@ -255,7 +255,10 @@ class CompactedTopic:
         client = self._cluster.client(node)
         # Read slowly half of the time, so that compactions happen during the read.
         is_slow = node == "table-reader" and self._random.random() < 0.5
-        config = ConsumerConfig(prefetch_bytes=(64 << 10) if is_slow else (32 << 20))
+        # A read that is too slow may miss tombstones. It continues, and is then not judged.
+        config = ConsumerConfig(
+            prefetch_bytes=(64 << 10) if is_slow else (32 << 20), auto_offset_reset="earliest"
+        )
         consumer = ConsumerCore(client, config, (TOPIC,), loop, loop.call_soon)
         await consumer.start()
         ends = await consumer.assignment.end_offsets()

@@ -599,7 +599,8 @@ class Workload:
         loop = asyncio.get_running_loop()
         history, rng = self.history, self.random
         client = self.cluster.client(node)
-        config = ConsumerConfig(prefetch_bytes=rng.choice([64 << 10, 32 << 20]))
+        # Retention may overtake the reader, and a power failure may take records that it has read.
+        config = ConsumerConfig(prefetch_bytes=rng.choice([64 << 10, 32 << 20]), auto_offset_reset="earliest")
         consumer = ConsumerCore(client, config, (TOPIC,), loop, loop.call_soon)
         await consumer.start()
         limit, pause = rng.choice([5, 100]), rng.choice([0.02, 0.1, 0.5])
@@ -630,7 +631,9 @@ class Workload:
         """Read everything from the beginning with a new client."""
         loop = asyncio.get_running_loop()
         client = cluster.client(reader)
-        consumer = ConsumerCore(client, ConsumerConfig(), (TOPIC,), loop, loop.call_soon)
+        consumer = ConsumerCore(
+            client, ConsumerConfig(auto_offset_reset="earliest"), (TOPIC,), loop, loop.call_soon
+        )
         await consumer.start()
         consumer.assignment.begin_reading(None, await consumer.assignment.end_offsets())
         rows: dict[int, list[Read]] = {partition: [] for partition in range(self.profile.partitions)}

@@ -135,12 +135,15 @@ def test_min_insync_replicas_is_reported_as_the_majority(cluster):
 
 
 def test_timestamps_in_the_wrong_unit_warn(cluster, caplog):
+    def warnings():  # A busy machine makes the brokers warn too.
+        return [record.getMessage() for record in caplog.records if record.name == "raftlog.client"]
+
     log, now = cluster.log, 1_767_258_000
     log.create_topic("dated")
     with log.producer() as producer:
         for timestamp_ms in (0, 5, -1, now * 1000):
             producer.send("dated", b"", timestamp_ms=timestamp_ms)
-        assert not caplog.messages
+        assert not warnings()
         for _ in range(2):
             producer.send("dated", b"", timestamp_ms=now)
     with log.producer() as producer:
@@ -149,7 +152,7 @@ def test_timestamps_in_the_wrong_unit_warn(cluster, caplog):
         for to in (now, 42):
             consumer.seek_to_time(to)
     said = ("like seconds", "like nanoseconds", "like seconds", "not as an offset")
-    assert all(words in message for words, message in zip(said, caplog.messages, strict=True))
+    assert all(words in message for words, message in zip(said, warnings(), strict=True))
 
 
 def test_single_value_is_rejected_as_a_batch(cluster):

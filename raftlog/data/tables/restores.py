@@ -80,7 +80,7 @@ class RestoreCheck:
                 f"cannot tell which records of {name.topic}[{name.partition}] {self._table} has: its offset "
                 f"{stored[name]} was written after a restore of the cluster that a later restore has undone",
                 hint="roll the table back to before the undone restore. Alternatively, choose a position "
-                f"with {shell_command('raftlog groups reset', cluster=self._log.name)}. To continue where "
+                f"with {shell_command('raftlog groups reset --create', cluster=self._log.name)}. To continue where "
                 "the group was at the restore point, which may repeat rows, call "
                 f"{format_reset_calls(self._group, undecided)}",
             )
@@ -264,7 +264,7 @@ class RestoreCheck:
                 f"because its offsets are from before the restore: {error.message}",
                 hint="choose another snapshot of the table, drop the table to load it again, or write with a "
                 "new group, whose position you choose with "
-                f"{shell_command('raftlog groups reset', cluster=self._log.name)}",
+                f"{shell_command('raftlog groups reset --create', cluster=self._log.name)}",
             ) from error
 
 

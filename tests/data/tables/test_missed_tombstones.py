@@ -14,6 +14,7 @@ import raftlog
 from raftlog import TopicPartition
 from raftlog.broker.requests import fetch_response
 from raftlog.data import sink, source
+from raftlog.errors import OffsetOutOfRange
 from raftlog.net.rpc import FetchedPartition, RemovedTombstones
 from tests.client.tombstone_kit import warnings_in
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
@@ -105,8 +106,8 @@ def test_a_table_reports_missed_tombstones_and_the_advice_removes_the_row(feed: 
 
 
 @kinds("parquet")
-def test_a_stream_warns_once_but_not_when_it_restarts_during_its_first_read(
-    feed: Feed, caplog, monkeypatch, announce
+def test_a_stream_raises_but_not_when_it_restarts_during_its_first_read(
+    feed: Feed, monkeypatch, announce
 ) -> None:
     def read_two_batches() -> None:
         batches = raftlog.stream(feed.name, group=feed.name, max_rows=1, log=feed.log)
@@ -125,10 +126,14 @@ def test_a_stream_warns_once_but_not_when_it_restarts_during_its_first_read(
     sink._send_all(feed.log, SimpleNamespace(topic=feed.name), [], commit, 60_000)  # as write_topic does
     batches.stop()
     read_two_batches()
-    assert warnings_in(caplog) == []
+
     announce(9, 10)
-    raftlog.read_topic(feed.name, group=feed.name, log=feed.log)
-    assert len(warnings_in(caplog)) == 1
+    advice = f"tombstones .* `raftlog groups reset {feed.name} {feed.name} --to earliest"
+    with pytest.raises(OffsetOutOfRange, match=advice):
+        raftlog.read_topic(feed.name, group=feed.name, log=feed.log)
+    with pytest.raises(OffsetOutOfRange, match=advice):
+        read_two_batches()
+
+    feed.log.reset_offsets(feed.name, feed.name, "earliest")
     read_two_batches()
     read_two_batches()
-    assert len(warnings_in(caplog)) == 2

@@ -105,7 +105,7 @@ def test_a_table_that_is_rolled_back_to_before_a_restore_gets_no_row_twice(feed)
     with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*groups reset"):
         feed.run()
     feed.group = "successor"
-    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 1})
+    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 1}, create=True)
     assert load(feed) == list(range(6))
 
 

@@ -488,7 +488,7 @@ def test_records_that_are_gone_or_skipped_cause_a_warning(world: StateWorld, cap
     else:
         world.ask(lambda log: log.reset_offsets("g", "in", "latest"))
     world.add("a")
-    world.count()
+    world.count(consumer={"auto_offset_reset": "earliest"})
     assert world.values() == ["a1", "a2"]
     assert ("continuing at the earliest" if cause == "retention" else "misses the records") in caplog.text
 
