@@ -8,7 +8,9 @@ what happens when a call is interrupted. ``assigned_partition`` and ``fetcher`` 
 two interfaces share code that has to wait. ``table_follower`` keeps the newest value of each key for
 ``log.table``. ``read_ends`` decides where a bounded read ends, and ``bounded_read`` whether it is complete.
 ``stopping`` decides whether ``auto_commit`` may commit the last records when a consumer is closed.
-``prefetch_budget`` decides how much the fetcher requests for each partition.
+``prefetch_budget`` decides how much the fetcher requests for each partition. ``sent_offsets`` decides whether
+a transaction may commit the consumer's positions, and ``missing_records`` explains to a reader that its next
+records are gone.
 
 Brokers return records as *frames*. A frame is one encoded Raft log entry, which holds a record batch or a
 command.

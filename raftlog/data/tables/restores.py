@@ -80,8 +80,8 @@ class RestoreCheck:
                 f"cannot tell which records of {name.topic}[{name.partition}] {self._table} has: its offset "
                 f"{stored[name]} was written after a restore of the cluster that a later restore has undone",
                 hint="roll the table back to before the undone restore. Alternatively, choose a position "
-                f"with {shell_command('raftlog groups reset --create', cluster=self._log.name)}. To continue where "
-                "the group was at the restore point, which may repeat rows, call "
+                f"with {shell_command('raftlog groups reset --create', cluster=self._log.name)}. To continue "
+                "where the group was at the restore point, which may repeat rows, call "
                 f"{format_reset_calls(self._group, undecided)}",
             )
 
