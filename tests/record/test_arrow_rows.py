@@ -101,7 +101,7 @@ def test_an_array_gives_one_record_per_row() -> None:
         np.zeros((0, 8), np.uint8),
     ):
         assert packed(array) == [(None, row.tobytes()) for row in array]
-    assert packed(np.arange(3, dtype=np.uint8), np.arange(3, dtype=np.uint16)) == [
+    assert packed(np.arange(3, dtype=np.uint8), np.arange(3, dtype=np.uint16).view("V2")) == [
         (bytes((number, 0)), bytes((number,))) for number in range(3)
     ]
 

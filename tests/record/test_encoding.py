@@ -94,10 +94,18 @@ def test_other_keys_are_rejected(key):
 
 
 def test_columns_of_numbers_keep_their_raw_bytes_and_other_columns_are_encoded():
-    assert as_column(np.array([7], np.int16), "key").to_pylist() == [b"\7\0"]
+    assert as_column(np.array([7], np.int16), "value").to_pylist() == [b"\7\0"]
     assert as_column([7, "a", None], "key").to_pylist() == [b"7", b"a", None]
     assert as_column(np.array(["a", "bc"]), "key").to_pylist() == [b"a", b"bc"]
     assert as_column(np.array([{"a": 1}, None]), "value").to_pylist() == [b'{"a":1}', None]
+
+
+def test_integer_keys_in_an_array_are_rejected_with_both_remedies():
+    keys = np.array([7], np.int16)
+    with pytest.raises(InvalidRecord, match=r"keys\.tolist\(\) .* keys\.view\('V2'\)"):
+        as_column(keys, "key")
+    assert as_column(keys.tolist(), "key").to_pylist() == [b"7"]
+    assert as_column(keys.view("V2"), "key").to_pylist() == [b"\7\0"]
 
 
 def test_json_parses_the_value():

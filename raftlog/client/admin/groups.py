@@ -40,7 +40,6 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coo
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.cluster.retry import UncertainAttempts, is_retriable
-from raftlog.client.consumer.assigned_partition import is_hidden
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import (
     Offset,
@@ -80,6 +79,7 @@ from raftlog.net.rpc import (
     TopicRow,
 )
 from raftlog.record.batch import iter_batches
+from raftlog.record.control import is_aborted
 from raftlog.record.gap import offsets_between
 from raftlog.record.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
 from raftlog.record.table_findings import TABLES_PREFIX, TABLES_RESET
@@ -294,7 +294,7 @@ class GroupMethods(ClusterMethods):
         except RaftlogError:  # the offset has been deleted, or no broker responds
             return False
         for _, batch, _ in iter_batches(chunk):
-            if batch.record_count and not (batch.is_control or is_hidden(batch, aborted)):
+            if batch.record_count and not (batch.is_control or is_aborted(batch, aborted)):
                 return False
             start = batch.next_offset
         return start >= end
