@@ -80,6 +80,7 @@ class Orders(Program):
         """Return whether the order has committed."""
         txn = self.producer.transaction()
         self.has_begun = False
+        self.has_commit_returned = False
         try:
             await self.interruptibly(self.write(txn, order))
         except AlreadyCommitted as error:
@@ -106,6 +107,7 @@ class Orders(Program):
                 await txn.send(OUTPUT, order)
                 if self.shape.after_doubt == "repeat_block" and self.shape.aborts:
                     await txn.commit(timeout=self.commit_timeout_s())
+                    self.has_commit_returned = True  # A signal can still arrive as the block ends.
             return
 
         await txn.begin()
@@ -122,7 +124,7 @@ class Orders(Program):
     async def has_committed(self, txn: Any) -> bool:
         """Find out whether a failed attempt has committed, in the program's way."""
         if not self.has_begun:
-            return False
+            return self.has_commit_returned
 
         while True:
             try:

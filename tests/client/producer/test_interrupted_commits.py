@@ -6,6 +6,7 @@ import asyncio
 import gc
 import itertools
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -362,6 +363,28 @@ def test_a_signal_at_any_point_of_a_commit_is_reported_truthfully(reaction):
             assert [record.value for record in consumer.records(until="end")] == believed
     assert len(believed) > 1, "some interrupted commits should have succeeded"
     gc.collect()  # A coroutine that an interrupt has kept from starting would warn now, and fail the test.
+
+
+def test_a_signal_after_commit_has_returned_in_a_block_does_not_report_the_commit_again():
+    with LocalCluster() as cluster:
+        cluster.log.create_topic(TOPIC)
+        producer = cluster.log.producer(transactional_id=TXN)
+
+        def write(steps):
+            with ExitStack() as after_commit, producer.transaction() as txn:
+                txn.send(TOPIC, b"order")
+                txn.commit()
+                after_commit.enter_context(steps)
+
+        write(counted := Steps())
+        interruptions = 0
+        for step in range(1, counted.count + 1):
+            try:
+                write(Steps(step))
+            except Interrupted:
+                interruptions += 1
+            producer.transaction().begin().abort()  # AlreadyCommitted would make a program skip this one.
+        assert interruptions > 2
 
 
 def test_concurrent_first_transactions_do_not_fence_their_producer(
