@@ -105,6 +105,8 @@ class StateCall:
 
         self.parser: Final = ColumnParser.of(self.operator.run_fields, work)
         """Parses records for ``Operator.consume_run``, or is None if they cannot be parsed in bulk."""
+        if self.parser is None and self.operator.run_fields is not None:
+            self.consumes_runs = False
 
     def update_limits(self, now_ms: int, record_bytes_max: int) -> None:
         """Take note of the worker's clock, and of the current size limit of the state topic."""

@@ -6,6 +6,7 @@ counts in the windows that were open when it arrived, so the timers can wait unt
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
@@ -45,16 +46,23 @@ class PaneRows:
         self.until = FOREVER
         self._on_flush = on_flush
         self._added: Final[dict[Pane, list[Sequence[Column]]]] = {}
+        self.singles: Final = defaultdict[Pane, list[Sequence[Any]]](list)
+        """The rows of the single records that follow each pane's columns. The caller appends to them."""
 
     def add(self, pane: Pane, columns: Sequence[Column]) -> None:
         """Append records to a pane."""
-        self._added.setdefault(pane, []).append(columns)
+        self._settled(pane).append(columns)
+
+    def _settled(self, pane: Pane) -> list[Sequence[Column]]:
+        added = self._added.setdefault(pane, [])
+        if rows := self.singles.pop(pane, None):
+            added.append(list(zip(*rows, strict=True)))
+        return added
 
     def flush(self) -> None:
         """Pass all records on."""
-        self._on_flush(
-            {pane: list(map(joined, zip(*some, strict=True))) for pane, some in self._added.items()}
-        )
+        panes = self._added | self.singles
+        self._on_flush({pane: list(map(joined, zip(*self._settled(pane), strict=True))) for pane in panes})
 
 
 class NamedFixedWindows(NamedWindows, FixedWindows):
@@ -101,25 +109,29 @@ class NamedFixedWindows(NamedWindows, FixedWindows):
         pane = self.grid.open_pane_at(at, scope.watermark)
         if pane is None:
             return LATE
-        columns = [(scope.key,), (at,), *zip(self._fields_of(scope, record))]
-        windows = self.grid.windows_in(pane) if self._early else ()
-        scope.pending = pane, columns, [self._output_key(scope.key, start, end) for end, start in windows]
+        row = scope.key, at, *self._fields_of(scope, record)
+        output_keys = None
+        if self._early:
+            output_keys = [
+                self._output_key(scope.key, start, end) for end, start in self.grid.windows_in(pane)
+            ]
+        scope.pending = pane, row, output_keys
         return None
 
     def apply(self, step: Step, part: PartitionState, item: Item[Record], pending: Any) -> Any:
         """Buffer a record, and return its early results."""
-        pane, columns, output_keys = pending
+        pane, row, output_keys = pending
         outputs: list[Output] | Raised = []
         if self._early:
-            results = zip(self._early_results_of(part, pane, columns), output_keys, strict=True)
+            results = zip(self._early_results_of(part, pane, list(zip(row))), output_keys, strict=True)
             outputs = [Output(value, key, None, (), None, at) for (_, value, at), key in results]
             outputs = self._checked(step, item, outputs)
             if isinstance(outputs, Raised):
                 self._take_back_early_results(step, part)
                 return outputs
 
-        rows = self._rows(step, part)
-        rows.add(pane, columns)
+        rows = part.buffer if isinstance(part.buffer, PaneRows) else self._rows(step, part)
+        rows.singles[pane].append(row)
         if self._early is True:
             self._flush_when_due(part, rows, pane.first[0])
         return outputs

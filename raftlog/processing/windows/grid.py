@@ -80,7 +80,7 @@ class Grid(NamedTuple):
 
     def open_pane_at(self, at: int, watermark: int) -> Pane | None:
         """Return the pane of the open windows that contain this time, or None if all have closed."""
-        pane = self.pane_at(at)
+        pane = _pane_of_grain(self, at - at % self.grain_ms)
         if pane.first[0] > watermark:
             return pane
         return None if pane.last[0] <= watermark else Pane(pane.last, self.pane_at(watermark).first)
@@ -107,6 +107,9 @@ class Grid(NamedTuple):
         yield window
         while window < pane.last:
             yield (window := self.after(window))
+
+
+_pane_of_grain = lru_cache(maxsize=64)(Grid.pane_at)
 
 
 @lru_cache(maxsize=64)
