@@ -41,6 +41,7 @@ class Columns:
         self.fields: Final[list[list[Any]]] = [[] for _ in range(field_count)]
         self.irregular: list[int] = []
         """The sorted positions of the records that lack a key, have invalid fields, or hold watermarks."""
+        self._period_count = 0
         self._starts = [0, *accumulate(map(len, pieces))]
 
     def __len__(self) -> int:
@@ -68,6 +69,11 @@ class Columns:
         index = bisect_left(self.irregular, start)
         return self.irregular[index] if index < len(self.irregular) else len(self)
 
+    def period_count(self, period_ms: int) -> int:
+        """Return how many periods of this length have a record. The length must be the same in each call."""
+        self._period_count = self._period_count or len(np.unique_values(self.times // period_ms))
+        return self._period_count
+
     def longer_than(self, size: int) -> list[int]:
         """Return the positions of the records whose key and value are larger than this together."""
         return [
@@ -89,7 +95,7 @@ class Run:
         rows = slice(start, start + len(watermarks))
         is_whole = len(watermarks) == len(columns)
 
-        self._columns = columns
+        self.columns: Final = columns
         self._start = start
         self.remaining: Final = len(columns) - start
         """How many parsed records there are from the run's start on."""
@@ -104,11 +110,11 @@ class Run:
 
     def record(self, position: int) -> Record:
         """Return the record at this position of the run."""
-        return self._columns.record(self._start + position)
+        return self.columns.record(self._start + position)
 
     def records(self) -> list[Record]:
         """Return all records of the run."""
-        return self._columns.records[self._start : self._start + len(self)]
+        return self.columns.records[self._start : self._start + len(self)]
 
     def finish(self, part: PartitionState) -> None:
         """Advance the watermark and the input's offset, as one call for each record would have done."""

@@ -77,14 +77,19 @@ class Exchange(PlainFunction):
         """Buffer the next records for their blocks, and copy those that may be late."""
         if (run := step.next_run(part)) is None:
             return False
-        by_pane = self._window.grid.panes_of(run.times)
+        grid = self._window.grid
+        is_worthwhile = part.buffer or (run.remaining >= RECORDS_MIN and self._is_dense(step, run.columns))
+        by_pane = grid.panes_of(run.times) if is_worthwhile else {}
         safe = {pane: positions for pane, positions in by_pane.items() if pane.first[0] > part.blocks_after}
-        blocks_max = len(safe) * step.call.sink.partition_count
-        is_worthwhile = run.remaining >= max(RECORDS_MIN, _BLOCK_RECORDS_MIN * blocks_max)
-        if not safe or not (is_worthwhile or part.buffer):
+        if not safe:
             step.flush()
             return copy_run(step, part, run, len(self._key_fields))
         return self._add_run(step, part, run, safe, [by_pane[pane] for pane in by_pane.keys() - safe])
+
+    def _is_dense(self, step: Step, columns: Columns) -> bool:
+        """Return whether the blocks of these records would stand for several records each."""
+        blocks_max = columns.period_count(self._window.grid.step_ms) * step.call.sink.partition_count
+        return len(columns) >= _BLOCK_RECORDS_MIN * blocks_max
 
     def _add_run(
         self, step: Step, part: PartitionState, run: Run, safe: dict[Pane, Any], others: list[Any]
