@@ -226,9 +226,8 @@ class Consumer(Handle, Generic[ValueT]):
             # between.
             arrivals_before = core.arrival_count
             # Take over from an iterator that was reading before, and replace its stop offsets by those of
-            # polls.
-            if assignment.reader is not None or assignment.stop_offsets is not core.poll_stop_offsets:
-                assignment.begin_reading(reader=None, stop_offsets=core.poll_stop_offsets)
+            # polls. The call is needed even if nothing changes, because it detects a read after an abort.
+            assignment.begin_reading(reader=None, stop_offsets=core.poll_stop_offsets)
             if core.may_need_update and core.needs_update:
                 self._perform(core.update_assignment())
 

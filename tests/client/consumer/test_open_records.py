@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from raftlog.errors import ConfigError, StaleMember, TransactionAborted
+from raftlog.testing import LocalCluster
 from tests.client.transaction_kit import OTHER, PARTITIONS, TOPIC, TransactionWorld
 
 GROUP = "copiers"
@@ -336,6 +337,29 @@ def test_a_loop_cannot_commit_past_an_aborted_transaction(world, how, is_anythin
         await copier.write(await copier.read_all())
 
     assert run(world, program) == ALL
+
+
+def test_a_blocking_loop_cannot_commit_past_an_aborted_transaction():
+    with LocalCluster() as cluster:
+        log = cluster.log
+        log.create_topic("in", partitions=1)
+        consumer = log.consumer("in", group="g", max_poll_records=1)
+        producer = log.producer(transactional_id="copier")
+
+        for read in (consumer.poll, lambda _: [next(iter(consumer))]):
+            with producer.transaction() as txn:
+                txn.send_batch("in", [b"a", b"b"])
+            assert len(consumer.poll(30)) == 1
+            with suppress(Aborted), producer.transaction():
+                raise Aborted
+            assert len(read(30)) == 1
+            with pytest.raises(StaleMember, match="has read on"), producer.transaction() as txn:
+                txn.send_offsets(consumer)
+
+            consumer.seek_to_committed()
+            assert [record.value for _ in range(2) for record in consumer.poll(30)] == [b"a", b"b"]
+            with producer.transaction() as txn:
+                txn.send_offsets(consumer)
 
 
 def test_a_seek_back_to_the_later_records_does_not_recover_the_aborted_ones(world):
