@@ -105,6 +105,8 @@ class Assignment:
         """Called whenever the user requests more records."""
         self.on_waiting: Callable[[], None] = lambda: None
         """Called repeatedly while a lookup of the ends waits for an open transaction."""
+        self.is_stopping: Callable[[], bool] = lambda: False
+        """Returns True once the reader no longer needs its ends, which ends a wait for a transaction."""
         self.end_lookup_count = 0
         """How often stop offsets were added for the current or an earlier reader."""
         self.internal_topics: Collection[str] = ()
@@ -445,7 +447,9 @@ class Assignment:
         views = [partition.view for partition in self.select(places)]
         internal_views = [view for view in views if view.topic in self.internal_topics]
         user_views = [view for view in views if view.topic not in self.internal_topics]
-        ends = ReadEnds(self._cluster, self._isolation, lambda: self.closed, self.on_waiting)
+        ends = ReadEnds(
+            self._cluster, self._isolation, lambda: self.closed or self.is_stopping(), self.on_waiting
+        )
 
         end_offsets = await ends.find(user_views, self.idle_timeout if timeout is None else timeout)
         if internal_views:

@@ -69,6 +69,8 @@ class Calls:
         """The error that stops the worker, if a call has caused one."""
         self.deferred_error: ProcessingFailed | None = None
         """The error that stops the worker once it has finished the records that it has taken."""
+        self.is_stop_requested = False
+        """True as soon as the worker is asked to stop, even while its loop waits and cannot wind down."""
         self.is_winding_down = False
         self.may_begin: Callable[[], bool] = lambda: True
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""

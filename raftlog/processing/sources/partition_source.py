@@ -117,6 +117,7 @@ class PartitionSource:
             # Read its output topic up to the high watermark instead of the last stable offset, so that the
             # records of that transaction are not missed.
             core.assignment.internal_topics = self._regrouped_topics
+            core.assignment.is_stopping = lambda: self._calls.is_stop_requested
             core.poll_stop_offsets = await core.assignment.end_offsets()
 
     async def _close(self, _kind: object, error: BaseException | None, _trace: object) -> None:

@@ -99,7 +99,8 @@ class TaskSource:
 
         if work.until_end:
             topic = await self._cluster.current_topic(work.source[0], timeout=LOOKUP_TIMEOUT_S)
-            self._ends = dict(enumerate(await ReadEnds(self._cluster).find(list(topic.partitions))))
+            ends = ReadEnds(self._cluster, is_abandoned=lambda: self._calls.is_stop_requested)
+            self._ends = dict(enumerate(await ends.find(list(topic.partitions))))
 
     async def take(self, *, is_stopping: bool) -> None:
         """Submit the tasks that have arrived, and ask for more if there is room."""
