@@ -23,6 +23,7 @@ from raftlog.net.addresses import connect_to_name, is_ip_address
 from raftlog.net.first_byte import FirstByteListener, listening_sockets
 from raftlog.net.reachability import probe_idle_connections
 from raftlog.net.tls import ClientTls, ServerTls, untrusted_certificate_error
+from raftlog.util.off_loop import run_off_loop
 
 StreamProtocol: TypeAlias = asyncio.Protocol | asyncio.BufferedProtocol
 
@@ -199,7 +200,7 @@ def real_runtime(seed: int | None = None) -> Runtime:
         random=random.Random(seed),
         wall_ms=lambda: time.time_ns() // 1_000_000,
         clock_s=time.perf_counter,
-        compute=asyncio.to_thread,
+        compute=run_off_loop,
         processor_s=time.process_time,
     )
 

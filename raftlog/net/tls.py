@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any, Final
 from raftlog.errors import ConfigError, UntrustedCertificate
 from raftlog.security.verifying_context import verifying_context
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
+from raftlog.util.off_loop import run_off_loop
 
 if TYPE_CHECKING:
     from raftlog.security.settings import SecurityConfig
@@ -360,7 +361,7 @@ class ClientTls:
     async def options(self, host: str) -> dict[str, Any]:
         """Return the TLS keyword arguments for ``loop.create_connection``."""
         if self._context is None:
-            await asyncio.to_thread(self._build_context)
+            await run_off_loop(self._build_context)
         return {"ssl": self._context, "server_hostname": self._name or host}
 
     def _build_context(self) -> None:

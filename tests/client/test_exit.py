@@ -351,6 +351,30 @@ def test_ctrl_c_ends_the_wait_of_an_exit(tmp_path):
         assert "1 records are still in flight" in program.stderr.read()
 
 
+LOGS_IN_AT_EXIT = """
+import atexit, sys, raftlog
+
+def last():
+    log = raftlog.connect(servers=sys.argv[1], user="ann", password="a password", ca_file=sys.argv[2] or None)
+    with log, log.producer() as producer:
+        producer.send("logs", b"late")
+
+atexit.register(last)
+import concurrent.futures.thread  # Its executors accept no work once the exit has begun.
+"""
+
+
+@pytest.mark.slow_cases("tls")
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_a_client_can_log_in_during_the_exit(tls):
+    with LocalCluster(users={"ann": "a password"}, tls=tls) as cluster:
+        cluster.log.create_topic("logs")
+        ended = run_python(LOGS_IN_AT_EXIT, cluster.servers, str(cluster.ca_file) if tls else "")
+        assert (ended.returncode, ended.stderr) == (0, "")
+        with cluster.log.consumer("logs") as consumer:
+            assert [record.value for record in consumer.records(until="end")] == [b"late"]
+
+
 STOPS_ITS_CLUSTER = """
 import copy
 from raftlog.testing import LocalCluster
