@@ -142,11 +142,13 @@ async def _recover(folders: list[Path], yes: bool) -> None:
 def _check_recovery_needed(loss: LossAssessment, begun: bool, cluster: str) -> None:
     if loss.needs_recovery or begun:
         return
-    survivors = ", ".join(map(str, loss.survivors))
+    survivors = ", ".join(str(each) for each in loss.survivors if each not in loss.old_copies)
+    old_folders = ", ".join(f"broker-{each}" for each in loss.old_copies)
+    first_step = f"move away what is outdated ({old_folders}) and " if old_folders else ""
     raise RecoveryRefused(
         f"no recovery is needed, because brokers {survivors} form a majority of every Raft group and have "
-        f"all the data; run {shell_command('raftlog start', cluster=cluster)}, which replaces the other "
-        "brokers"
+        f"all the data; {first_step}run {shell_command('raftlog start', cluster=cluster)}, which replaces "
+        "the other brokers"
     )
 
 
@@ -160,6 +162,8 @@ def _print_assessment(out: Console, loss: LossAssessment, stores: Mapping[int, O
         f"here: brokers {_format_numbers(loss.survivors)}; "
         f"[red]lost: brokers {_format_numbers(loss.lost) or 'none'}[/red]"
     )
+    if loss.old_copies:
+        out.print(f"old snapshots or copies: brokers {_format_numbers(loss.old_copies)}", style="yellow")
     out.print()
 
     rows = Table(
@@ -176,7 +180,7 @@ def _print_assessment(out: Console, loss: LossAssessment, stores: Mapping[int, O
         names=("partition",),
     )
     for group in (loss.metadata, *loss.groups):
-        rows.add_row(*_row(group))
+        rows.add_row(*_row(group, loss.old_copies))
     out.print(rows)
 
     out.print(f"{loss.unaffected} other partitions have lost nothing")
@@ -186,7 +190,7 @@ def _print_assessment(out: Console, loss: LossAssessment, stores: Mapping[int, O
     out.print(_CONSEQUENCES)
 
 
-def _row(group: GroupAssessment) -> tuple[Cell, ...]:
+def _row(group: GroupAssessment, old_copies: tuple[int, ...]) -> tuple[Cell, ...]:
     """Return the table row for one Raft group: its surviving replicas, and the log from which it will
     continue.
     """
@@ -206,7 +210,8 @@ def _row(group: GroupAssessment) -> tuple[Cell, ...]:
         str(best.term),
         str(best.index),
         f"{best.committed} ({best.committed_offset} records)",
-        f"{best.end_offset}" + (" (less after a reboot)" if best.amnesiac else ""),
+        f"{best.end_offset}"
+        + (" (less after a reboot)" if best.amnesiac and best.broker_id not in old_copies else ""),
         str(group.term),
         data_loss,
     )

@@ -17,7 +17,7 @@ from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import NO_IDENTITY, Identity, find_identity
 from raftlog.storage.journal.confirmed import recall_confirmed
-from raftlog.storage.outdated import check_not_outdated
+from raftlog.storage.outdated import OUTDATED_PATH, check_not_outdated
 from raftlog.storage.recovery.lost_writes import known_losses
 from raftlog.storage.recovery.replicas import RecoveredReplica, recover_directory
 from raftlog.storage.recovery.start_checks import check_has_manifest, load_or_create_manifest
@@ -51,6 +51,7 @@ class OfflineStore:
             by id. It includes the replicas that ``metadata_only`` skips.
         journal_end: The highest position up to which the journal (WAL) can have been synced, or None if that
             is unknown.
+        is_old_copy: True if the directory is known to lack writes that its broker had synced.
     """
 
     identity: Identity
@@ -59,14 +60,18 @@ class OfflineStore:
     amnesiac: frozenset[int] = frozenset()
     synced_ends: dict[int, int] = field(default_factory=dict)
     journal_end: int | None = None
+    is_old_copy: bool = False
 
 
-async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineStore:
+async def read_offline(
+    disk: Disk, *, metadata_only: bool = False, accept_old_copy: bool = False
+) -> OfflineStore:
     """Read a data directory, which the caller must have locked.
 
     Args:
         disk: A Disk rooted at the broker's directory.
         metadata_only: If True, read only the replica of the metadata group.
+        accept_old_copy: If True, also read a directory that is marked as an old copy.
 
     Raises:
         DataDirError: The directory has no identity.
@@ -77,7 +82,8 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
     identity = await find_identity(disk)
     if identity is None:
         raise DataDirError(NO_IDENTITY)
-    await check_not_outdated(disk)
+    if not accept_old_copy:
+        await check_not_outdated(disk)
     await check_has_manifest(disk, identity)
 
     manifest = await load_or_create_manifest(disk, identity.disk_id)
@@ -121,6 +127,7 @@ async def read_offline(disk: Disk, *, metadata_only: bool = False) -> OfflineSto
         amnesiac=amnesiac,
         synced_ends=synced_ends,
         journal_end=directory.synced_end_max(manifest),
+        is_old_copy=await disk.exists(OUTDATED_PATH),
     )
 
 

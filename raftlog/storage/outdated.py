@@ -1,7 +1,7 @@
 """The file ``OUTDATED``, which marks a data directory as an old copy of a broker's directory.
 
 Other brokers detect such a copy (:mod:`raftlog.broker.replication.old_copies`). The mark keeps the copy out
-of the cluster even while those brokers are away.
+of the cluster even while those brokers are away. Only ``raftlog recover`` removes it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from typing import Final
 
 from raftlog.errors import DamagedData
 from raftlog.storage.disk import Disk
-from raftlog.storage.witnessed import WITNESSED_PATH
 
 OUTDATED_PATH: Final = "OUTDATED"
 
@@ -20,8 +19,8 @@ def outdated_error() -> DamagedData:
     return DamagedData(
         "the data directory lacks writes that this broker had synced, so it is probably an old snapshot or "
         "copy, and using it could lose acknowledged records: move it away and start the broker with an empty "
-        "directory, so that it copies the data from the other brokers. Only if no newer data is left, stop "
-        f"all brokers and delete the files {OUTDATED_PATH} and {WITNESSED_PATH} in their directories",
+        "directory, so that it copies the data from the other brokers. If too few brokers would remain, "
+        "stop them all and run `raftlog recover` with the directories of all brokers, including this one",
         path=OUTDATED_PATH,
     )
 

@@ -1,13 +1,15 @@
 """The file ``WITNESSED``, which says how far the other brokers had synced their journals (WALs).
 
 The file is the evidence against an old copy of another broker's directory
-(:mod:`raftlog.broker.replication.old_copies`). A broker runs without it, and deleting it is how an operator
-accepts such copies.
+(:mod:`raftlog.broker.replication.old_copies`). A broker runs without it. Deleting it does not make such
+copies usable, because they could elect a second leader in a term that they have forgotten. Only
+``raftlog recover`` does.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -50,6 +52,22 @@ class Witnessed(msgspec.Struct, frozen=True, array_like=True):
         if journal_end is None or position.incarnation < self.shortened_in:
             return False
         return position.synced > journal_end
+
+
+def find_old_copies(disks: Mapping[int, tuple[Witnessed, int | None]]) -> list[int]:
+    """Return the ids of the brokers whose directory lacks writes that another directory has witnessed.
+
+    Args:
+        disks: Maps each broker id to its directory's file, and to the end of its journal if that is known.
+    """
+    return [
+        broker_id
+        for broker_id, (own, journal_end) in sorted(disks.items())
+        if any(
+            own.is_contradicted_by(other.positions.get(broker_id, JournalPosition()), journal_end)
+            for other, _ in disks.values()
+        )
+    ]
 
 
 async def load_witnessed(disk: Disk) -> Witnessed:

@@ -9,15 +9,16 @@ The brokers are stopped and their directories are locked. Each step is synced be
    append the new configuration to the most recent log.
 3. Do the same for the metadata group, and append commands that remove the lost brokers and their replicas.
 4. Create empty replicas for partitions that have no surviving replica.
-5. Clear the ``recovering`` mark.
+5. Delete the evidence against old copies, such as disk snapshots, and clear the ``recovering`` mark.
 
 If the process is killed, run it again. It skips the Raft groups that are already done, because all members of
-their new configurations are survivors.
+their new configurations are survivors. A group with a replica on an old copy starts one more timeline.
 """
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -59,8 +60,10 @@ from raftlog.state.metadata_commands import (
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, store_identity
 from raftlog.storage.offline import OfflineStore, read_offline
+from raftlog.storage.outdated import OUTDATED_PATH, mark_outdated
 from raftlog.storage.replica_log import ReplicaLog
 from raftlog.storage.store import BrokerStore
+from raftlog.storage.witnessed import Witnessed, find_old_copies, load_witnessed, store_witnessed
 from raftlog.util.commands import shell_command
 from raftlog.util.ensure import ensure
 from raftlog.util.futures import settle
@@ -87,7 +90,7 @@ async def examine(
     stores: dict[int, OfflineStore] = {}
     disks_by_broker: dict[int, Disk] = {}
     for name, disk in disks.items():
-        store = await read_offline(disk)
+        store = await read_offline(disk, accept_old_copy=True)
         broker_id = store.identity.broker_id
         if broker_id in stores:
             raise RecoveryRefused(
@@ -98,6 +101,13 @@ async def examine(
         disks_by_broker[broker_id] = disk
 
     check_same_cluster({broker_id: store.identity for broker_id, store in stores.items()})
+    evidence = {
+        broker_id: (await load_witnessed(disks_by_broker[broker_id]), store.journal_end)
+        for broker_id, store in stores.items()
+    }
+    for broker_id in find_old_copies(evidence):
+        stores[broker_id] = dataclasses.replace(stores[broker_id], is_old_copy=True)
+
     image = await _newest_metadata(stores, disks_by_broker)
     return stores, disks_by_broker, assess(stores, image)
 
@@ -189,6 +199,9 @@ async def force_recovery(
     for broker_id in loss.survivors:
         await _mark_identity(disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=True)
         await add_note(disks[broker_id], loss)
+    # The recovery lengthens the journals, so a second attempt could not recognise old copies without a mark.
+    for broker_id in loss.old_copies:
+        await mark_outdated(disks[broker_id], "raftlog recover found that the journal is too short")
     report(
         f"brokers {_join_ids(loss.survivors)} are marked as recovering, and cannot start until the recovery "
         "has finished"
@@ -200,14 +213,36 @@ async def force_recovery(
             identity = stores[broker_id].identity
             opened[broker_id] = await BrokerStore.open(disks[broker_id], disk_id=identity.disk_id)
         await _TimelineWriter(loss, opened, now_ms, report).run()
+        identities = {broker_id: store.identity for broker_id, store in stores.items()}
+        if loss.old_copies:
+            identities |= await _accept_old_copies(loss.old_copies, identities, disks)
         for broker_id in loss.survivors:  # All writes are synced by now, so the mark can be cleared.
-            await _mark_identity(
-                disks[broker_id], stores[broker_id].identity, loss.survivors, recovering=False
-            )
+            await _mark_identity(disks[broker_id], identities[broker_id], loss.survivors, recovering=False)
     finally:
         for store in opened.values():
             await store.close()
     report("finished: start the cluster")
+
+
+async def _accept_old_copies(
+    old_copies: Iterable[int], identities: Mapping[int, Identity], disks: Mapping[int, Disk]
+) -> dict[int, Identity]:
+    """Let brokers start on old copies whose groups have begun a new timeline. Return their new identities."""
+    for disk in disks.values():
+        await store_witnessed(disk, Witnessed())
+
+    accepted = {}
+    for broker_id in old_copies:
+        # The copy may be from before a restart. Peers ignore the address of a broker whose incarnation is not
+        # above the one that they remember.
+        addresses = (each.addresses[broker_id] for each in identities.values() if broker_id in each.addresses)
+        remembered = max((incarnation for incarnation, _, _ in addresses), default=0)
+        identity = identities[broker_id]
+        identity = msgspec.structs.replace(identity, incarnation=max(identity.incarnation, remembered))
+        accepted[broker_id] = identity
+        await _mark_identity(disks[broker_id], identity, tuple(sorted(identities)), recovering=True)
+        await disks[broker_id].remove(OUTDATED_PATH)
+    return accepted
 
 
 async def _mark_identity(
@@ -375,7 +410,7 @@ class MetadataChanges:
         self.image = loss.image.copy()
         # The (topic id, partition, replica id, broker id) of each empty replica that has to be created.
         self.empty_replicas: list[tuple[bytes, int, int, int]] = []
-        if not loss.lost and not loss.groups:
+        if not loss.lost and not loss.groups and not loss.old_copies:
             return
 
         self._apply(TakeControl())  # This fences the previous controller: its commands are now rejected.

@@ -22,6 +22,9 @@ Groups that still have a majority lose nothing. If they have lost members, they 
 so that no lost broker remains a member of any group. If such a broker's disk turns up later, it is not
 admitted.
 
+An old copy of a broker's directory, such as a disk snapshot, has forgotten entries and votes. Its logs can
+still be the most recent ones, but it counts towards no majority, and all of its groups start a new timeline.
+
 A transaction coordinator learns of a recovery from the term of its own log, and then aborts its open
 transactions. If any group has lost data, all partitions of ``__transactions`` therefore start a new timeline,
 even those that have lost no member.
@@ -127,6 +130,7 @@ class LossAssessment:
         groups: The assessments of the partitions that start a new timeline.
         unaffected: The number of other partitions.
         unusable: One message for each replica that is on a surviving broker but whose data cannot be used.
+        old_copies: The survivors whose directories are old copies, such as disk snapshots.
     """
 
     survivors: tuple[int, ...]
@@ -136,6 +140,7 @@ class LossAssessment:
     groups: tuple[GroupAssessment, ...]
     unaffected: int
     unusable: tuple[str, ...]
+    old_copies: tuple[int, ...] = ()
 
     @property
     def needs_recovery(self) -> bool:
@@ -180,6 +185,7 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
     _check_listed(stores, image)
     metadata = _assess_metadata_group(stores)
 
+    current_brokers = {broker_id for broker_id, store in stores.items() if not store.is_old_copy}
     affected_groups = []
     intact_coordinators = []
     unaffected = 0
@@ -195,7 +201,7 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
                 stores=stores,
                 initial_members=initial_members,
             )
-            has_all_members = all(broker_id in stores for _, broker_id in partition.members)
+            has_all_members = all(broker_id in current_brokers for _, broker_id in partition.members)
             # A group that has lost data or a member starts a new timeline, which means that it continues at a
             # much higher term with the survivors only.
             if group.data_loss is not DataLoss.KEPT or group.missing or not has_all_members:
@@ -221,6 +227,7 @@ def assess(stores: Mapping[int, OfflineStore], image: MetadataState) -> LossAsse
         groups=tuple(affected_groups),
         unaffected=unaffected,
         unusable=_describe_unusable_replicas(stores),
+        old_copies=tuple(sorted(stores.keys() - current_brokers)),
     )
 
 
@@ -291,8 +298,11 @@ def _assess_group(
         broker_id = members[replica_id]
         replica = replicas[replica_id]
         # A replica is amnesiac if it may lack entries that it has acknowledged. The same goes for one that
-        # has yet to catch up with an earlier forced recovery.
-        amnesiac = replica_id in stores[broker_id].amnesiac or lacks_timeline_start(replica.recovered)
+        # has yet to catch up with an earlier forced recovery, and for one in an old copy of a directory.
+        store = stores[broker_id]
+        amnesiac = (
+            replica_id in store.amnesiac or lacks_timeline_start(replica.recovered) or store.is_old_copy
+        )
         # If a broker has several replicas of the group, only the one with the newest log continues.
         copies.setdefault(broker_id, describe_replica(broker_id, replica, amnesiac))
 

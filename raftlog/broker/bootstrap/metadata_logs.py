@@ -32,7 +32,7 @@ from raftlog.storage.disk import Disk
 from raftlog.storage.identity import Identity, find_identity
 from raftlog.storage.offline import entries_above, read_offline
 from raftlog.storage.recovery.replicas import RecoveredReplica
-from raftlog.storage.witnessed import WITNESSED_PATH, JournalPosition, Witnessed, load_witnessed
+from raftlog.storage.witnessed import Witnessed, find_old_copies, load_witnessed
 
 logger = logging.getLogger("raftlog.broker")
 
@@ -131,18 +131,24 @@ def check_no_old_copies(logs: Mapping[int, MetadataLog], data_dir: str) -> None:
     """
     newest_log = newest(logs.values())
     removed = () if newest_log is None else newest_log.left
-    for broker_id, log in sorted(logs.items()):
-        for witness_id, witness in sorted(logs.items()):
-            position = witness.witnessed.positions.get(broker_id, JournalPosition())
-            if broker_id not in removed and log.witnessed.is_contradicted_by(position, log.journal_end):
-                raise DataDirError(
-                    f"the folder broker-{broker_id} in {data_dir} lacks writes that its broker had reported "
-                    f"to broker {witness_id} as synced, so it is probably an old snapshot or copy, and using "
-                    "it could lose acknowledged records",
-                    hint="move that folder away and start again, so that its data is copied from the other "
-                    "brokers; only if all folders are copies and no newer data is left, delete the file "
-                    f"{WITNESSED_PATH} in each of them instead",
-                )
+    disks = {broker_id: (log.witnessed, log.journal_end) for broker_id, log in logs.items()}
+    folders = [f"broker-{broker_id}" for broker_id in find_old_copies(disks) if broker_id not in removed]
+    if not folders:
+        return
+
+    problem = "writes that other brokers know were synced, so using it could lose acknowledged records"
+    recover = "run `raftlog recover` with the folders of all brokers, including the old ones"
+    if len(folders) == 1:
+        raise DataDirError(
+            f"the folder {folders[0]} in {data_dir} is probably an old snapshot or copy: it lacks {problem}",
+            hint="move that folder away and start again, so that its data is copied from the other brokers; "
+            f"if too few brokers would remain, {recover}",
+        )
+    raise DataDirError(
+        f"the folders {', '.join(folders)} in {data_dir} are probably old snapshots or copies: each lacks "
+        f"{problem}",
+        hint=f"bring back the current folders, or if they are lost, {recover}",
+    )
 
 
 async def _summarise_replica(disk: Disk, identity: Identity, replica: RecoveredReplica | None) -> MetadataLog:

@@ -7,7 +7,9 @@ import pytest
 from raftlog.broker.bootstrap.metadata_logs import check_no_old_copies, read_metadata_log
 from raftlog.broker.replication.old_copies import SAVE_INTERVAL_S
 from raftlog.errors import DamagedData, DataDirError
-from raftlog.storage.witnessed import WITNESSED_PATH, JournalPosition, Witnessed
+from raftlog.storage.outdated import mark_outdated
+from raftlog.storage.witnessed import JournalPosition, Witnessed
+from tests.broker.bootstrap.bootstrap_kit import recover
 from tests.broker.host_kit import Host
 
 
@@ -124,26 +126,34 @@ def test_an_old_copy_cannot_outvote_the_current_disk_after_all_brokers_have_rest
     host.close()
 
 
-@pytest.mark.slow
-def test_snapshots_of_different_moments_start_once_their_witness_files_are_deleted() -> None:
+@pytest.mark.quick_cases("moments")
+@pytest.mark.parametrize("different", ["moments", "runs", "runs, and rejected"])
+def test_a_recovery_continues_from_the_newest_of_several_snapshots(different: str) -> None:
     host = run_without_invariants(2)
     cluster = host.cluster
     snapshots = {}
     for each in range(3):
-        snapshots[each] = cluster.disks[each].copy()
         host.produce(5)
         host.loop.run_for(SAVE_INTERVAL_S + 1.0)
+        snapshots[each] = cluster.disks[each].copy()
+        if different != "moments":
+            for broker_id in range(3):
+                cluster.stop_broker(broker_id)
+            cluster.start_all()
     for each in range(3):
         cluster.kill_broker(each)
     cluster.disks.update(snapshots)
-    with pytest.raises(DataDirError, match="delete the file WITNESSED"):
+    with pytest.raises(DataDirError, match=r"broker-0, broker-1 in /data .*raftlog recover"):
         check_disks(cluster, 0, 1, 2)
+    if different == "runs, and rejected":
+        cluster.run(mark_outdated(snapshots[0], "another broker has said so"))
 
-    for disk in snapshots.values():
-        cluster.run(disk.remove(WITNESSED_PATH))
+    assert recover(host).old_copies == (0, 1)
     check_disks(cluster, 0, 1, 2)
     cluster.start_all()
-    assert len(host.consume()) >= 10
+    host.produce(5)
+    host.wait(host.is_equal)
+    assert len(host.consume()) == 25
     assert not any(broker.failed.done() for broker in cluster.brokers.values())
     host.close()
 
