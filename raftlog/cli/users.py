@@ -80,7 +80,10 @@ def add(
     ctx: typer.Context,
     user: UserArgument,
     keep_acls: Annotated[
-        bool, flag_option("--keep-acls", help="Let the user have the ACLs that already exist for this name.")
+        bool,
+        flag_option(
+            "--keep-acls", help="Keep the ACLs and the super-user status that this name already has."
+        ),
     ] = False,
     cluster: ClusterOption = "default",
 ) -> None:

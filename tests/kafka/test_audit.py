@@ -30,7 +30,7 @@ def test_changes_are_logged_once_with_their_author(caplog: pytest.LogCaptureFixt
         AlterSecurityRequest({"super_users": ["User:root"]}),
         AlterUserRequest("ann", {"SCRAM-SHA-256": verifier}),
         AlterAclsRequest((rule,)),
-        AlterAclsRequest((), (AclFilter(),)),
+        AlterAclsRequest((), (AclFilter(),), allow_everything=True),
         AlterUserRequest("ann", {}),
     ]
     with World(3, config=BrokerConfig(kafka_port=9092)) as world:

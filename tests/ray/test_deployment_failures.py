@@ -330,6 +330,7 @@ def root(log, request):
     yield user
     user.log.close()
     log.remove_user("root")
+    log.alter_security({"super_users": None})
 
 
 def dead_letter(log, root, topic, key, value):

@@ -50,3 +50,24 @@ def test_a_new_user_inherits_acls_only_on_request(log):
     log.add_user("bob", PASSWORD)
     log.add_user("eve", PASSWORD)
     assert sorted(log.describe_security().users) == ["ann", "bob", "eve"]
+
+
+def test_a_new_user_is_a_super_user_only_on_request(log):
+    log.add_user("root", PASSWORD)
+    log.alter_security({"super_users": ["User:root", "User:admin"]})
+    log.set_password("root", PASSWORD * 2)
+    log.remove_user("root")
+    for name in ("root", "admin"):
+        with pytest.raises(ConfigError, match=f"'{name}', who would inherit full access"):
+            log.add_user(name, PASSWORD)
+
+    log.add_user("admin", PASSWORD, keep_acls=True)
+    log.alter_security({"super_users": ["User:admin"]})
+    log.add_user("root", PASSWORD)
+    security = log.describe_security()
+    assert {"root", "admin"} <= set(security.users)
+    assert security.settings.super_users == ("User:admin",)
+
+    for name in ("root", "admin"):
+        log.remove_user(name)
+    log.alter_security({"super_users": None})

@@ -109,7 +109,7 @@ class SecurityRequests:
         def decide(staged: MetadataState) -> list[Command]:
             command = _user_change(staged.users.get(request.name), request)
             if request.name not in staged.users and not request.keep_acls:
-                _check_inherits_nothing(request.name, staged.acls)
+                _check_inherits_nothing(request.name, staged)
             return [command]
 
         self._change(request, decide, reply, lambda: AlterUserResponse(self._version))
@@ -224,13 +224,19 @@ def _match_acls(acls: Mapping[Acl, None], filters: Sequence[AclFilter]) -> Itera
             yield [acl for acl in acls if acl_filter.matches(acl)]
 
 
-def _check_inherits_nothing(name: str, acls: Iterable[Acl]) -> None:
-    """Raise ConfigError if ACLs grant something to a new user's name. They may be those of a removed user."""
+def _check_inherits_nothing(name: str, state: MetadataState) -> None:
+    """Raise ConfigError if a new user's name already has rights. They may be those of a removed user."""
     principal = f"User:{name}"
-    granted = [acl for acl in acls if acl.principal == principal and acl.permission == Permission.ALLOW]
+    add = shell_command("raftlog users add --keep-acls", name, cluster=UNKNOWN_CLUSTER)
+    if principal in state.security.get("super_users", ()):
+        raise ConfigError(
+            f"cannot add user {name!r}, who would inherit full access, because the setting super_users has "
+            f"this name: remove it from that setting, or keep it with keep_acls=True or {add}"
+        )
+
+    granted = [acl for acl in state.acls if acl.principal == principal and acl.permission == Permission.ALLOW]
     if granted:
         remove = shell_command("raftlog acls remove", name, cluster=UNKNOWN_CLUSTER)
-        add = shell_command("raftlog users add --keep-acls", name, cluster=UNKNOWN_CLUSTER)
         # The message has the advice too, because Kafka's clients get no hint.
         raise ConfigError(
             f"cannot add user {name!r}, who would inherit existing ACLs such as "

@@ -191,8 +191,8 @@ class SecurityMethods(ClusterMethods):
             name: The user's name.
             password: The user's password.
             timeout: The timeout in seconds.
-            keep_acls: Accept that existing ACLs already allow something to this name, such as those of a
-                removed user. By default, that is a ConfigError.
+            keep_acls: Accept that existing ACLs or the setting ``super_users`` already allow something to
+                this name, which may be that of a removed user. By default, that is a ConfigError.
 
         Raises:
             UserExists: The user already exists. Use :meth:`set_password` to change the password.

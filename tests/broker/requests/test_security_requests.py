@@ -41,7 +41,7 @@ def world(shared: World) -> Iterator[World]:
     found = shared.call(connection, DescribeSecurityRequest())[0]
     for user in found.users:
         shared.call(connection, AlterUserRequest(user.name, {}))
-    shared.call(connection, AlterAclsRequest((), (AclFilter(),)))
+    shared.call(connection, AlterAclsRequest((), (AclFilter(),), allow_everything=True))
     shared.call(connection, AlterSecurityRequest(dict.fromkeys(found.config)))
     for quota in found.quotas:
         request = AlterQuotaRequest(quota.user, quota.client_id, dict.fromkeys(quota.limits))
@@ -149,7 +149,7 @@ def test_thousands_of_acls_do_not_stall_the_broker(world: World) -> None:
     world.call(connection, AlterAclsRequest(many))
     general = AlterAclsRequest((), tuple(AclFilter(name=acl.name) for acl in many))
     refuse(world, connection, general, ConfigError, "3000 filters for 3000 ACLs are too many")
-    exact = AlterAclsRequest((), tuple(map(AclFilter.of, (*many, many[0]))))
+    exact = AlterAclsRequest((), tuple(map(AclFilter.of, (*many, many[0]))), allow_everything=True)
     assert world.call(connection, exact)[0].removed == [*([acl] for acl in many), [many[0]]]
 
 
