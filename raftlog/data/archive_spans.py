@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftlog.api.extension import (
     LOOKUP_TIMEOUT_S,
@@ -22,7 +22,7 @@ from raftlog.api.extension import (
     end_offset_and_term_of,
 )
 from raftlog.archive.bucket import Bucket
-from raftlog.archive.cuts import CUTS
+from raftlog.archive.cuts import CUTS, newest_cut
 from raftlog.archive.point import PointName
 from raftlog.archive.points import resolve_point
 from raftlog.archive.topics import ArchivedPartition, ArchivedTopics, list_clusters
@@ -33,7 +33,7 @@ from raftlog.data.gaps import split_at_gaps
 from raftlog.data.planning import SAMPLE_BYTES, sample_offsets, with_size_estimates
 from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import Span, Where, resolve
-from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, RaftlogError
+from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, IncompleteRead, RaftlogError
 from raftlog.record.consents import covers
 from raftlog.record.frame import Buffer
 from raftlog.record.runs import Runs
@@ -52,6 +52,11 @@ _LOAD_BATCH_PARTITIONS: Final = 64
 snapshot.
 """
 _LOAD_BATCH_BYTES: Final = 64 << 20
+HELD_BACK_WAIT_S: Final = 90.0
+"""How long after a restore point a read waits for a later one in which an open transaction has ended. This
+exceeds the default timeout of a transaction.
+"""
+_HELD_BACK_POLL_S: Final = 2.0
 
 
 # -- without a cluster ---------------------------------------------------------------------------------------
@@ -65,6 +70,8 @@ async def find_archived(
     end: Where,
     isolation: str = "read_committed",
     at: PointName | None = None,
+    *,
+    is_sample: bool = False,
 ) -> list[Span]:
     """Return the offset ranges to read from an archive for all partitions of the topics, with size estimates.
 
@@ -73,8 +80,10 @@ async def find_archived(
         cluster: The name of the cluster that wrote the archive.
         topics, start, end, isolation: See :func:`~raftlog.data.planning.find_spans`.
         at: The restore point to read. The default is the newest one.
+        is_sample: True if the caller does not need the committed records behind an open transaction.
 
     Raises:
+        IncompleteRead: An open transaction holds back committed records, and has not ended in time.
         DataNotFound: The archive has no complete data for that cluster.
         UnknownTopic, OffsetOutOfRange, ConfigError, IncompatibleVersion.
         ArchiveUnavailable, ArchiveRefused, DamagedData.
@@ -84,22 +93,23 @@ async def find_archived(
 
     root = archive.rstrip("/")
     bucket = bucket_at(f"{root}/{cluster}")
-    archived = await _topics_of_cluster(bucket, root, cluster, at)
+    names = list(dict.fromkeys(validate_topic_name(name) for name in topics))
 
-    partitions: list[ArchivedPartition] = []
-    settings: dict[str, TopicConfig] = {}
-    for name in dict.fromkeys(validate_topic_name(name) for name in topics):
-        settings[name] = TopicConfig.model_validate(archived.topic(name).config)
-        partitions += await _load_partitions(archived, name, isolation)
+    async def plan(archived: ArchivedTopics) -> _Plan:
+        partitions = [each for name in names for each in await _load_partitions(archived, name, isolation)]
+        # There are no committed offsets without a cluster.
+        resolved = await resolve(_Finder(bucket), partitions, start, end, committed={})
+        return _Plan(archived, partitions, resolved)
 
-    # Turn ``start`` and ``end`` into one offset range per partition. There are no committed offsets without a
-    # cluster. A range is then split wherever its partition skipped a huge run of offsets after data loss.
-    resolved = await resolve(_Finder(bucket), partitions, start, end, committed={})
+    found = await plan(await _topics_of_cluster(bucket, root, cluster, at))
+    if not is_sample:
+        found = await _wait_for_held_back(bucket, found, end, plan)
+    archived, partitions, resolved = found
+    settings = {name: TopicConfig.model_validate(archived.topic(name).config) for name in names}
+
+    # A range is split wherever its partition skipped a huge run of offsets after data loss.
     spans: list[Span] = []
     for span, partition in zip(resolved, partitions, strict=True):
-        # A read that stops at an offset which the user has named lacks nothing that was asked for.
-        if span.end == partition.end and not isinstance(end, int):
-            _warn_if_records_are_held_back(partition)
         spans += await split_at_gaps(span, partial(_read_from, bucket, partition))
 
     by_name = {(partition.topic, partition.index): partition for partition in partitions}
@@ -149,17 +159,71 @@ async def _load_partitions(archived: ArchivedTopics, name: str, isolation: str) 
     return partitions
 
 
-def _warn_if_records_are_held_back(partition: ArchivedPartition) -> None:
-    """Warn if an open transaction makes a partition end before its newest committed record."""
-    if held := partition.held_back:
-        logger.warning(
-            "this read lacks committed records, because a transaction that was open when the archive was "
-            "written holds back the offsets %d to %d of %s. Pass at= with a restore point or a time to "
-            "get all records that were committed then",
-            held[0],
-            held[-1],
-            partition,
-        )
+class _Plan(NamedTuple):
+    """The offset range (span) that a read has in each partition of one restore point."""
+
+    archived: ArchivedTopics
+    partitions: list[ArchivedPartition]
+    spans: list[Span]
+
+    def held_back(self, end: Where) -> list[ArchivedPartition]:
+        """Return the partitions in which an open transaction keeps committed records out of the read."""
+        # A read that stops at an offset which the user has named lacks nothing that was asked for.
+        if isinstance(end, int):
+            return []
+        named = end if isinstance(end, Mapping) else {}
+        return [
+            partition
+            for span, partition in zip(self.spans, self.partitions, strict=True)
+            if partition.held_back and span.end == partition.end and span.name not in named
+        ]
+
+
+async def _wait_for_held_back(
+    bucket: Bucket, first: _Plan, end: Where, plan: Callable[[ArchivedTopics], Awaitable[_Plan]]
+) -> _Plan:
+    """Return ``first``, or the plan for a later restore point that includes what ``first`` holds back.
+
+    Records that only the later point holds back do not count, or a read of a busy topic would never begin.
+    """
+    blocked = first.held_back(end)
+    if not blocked:
+        return first
+
+    needed_ends = {(each.topic_id, each.index): each.held_back.stop for each in blocked}
+    # The wait counts from the restore point, so the archive of a cluster that is long gone fails at once.
+    age_s = max(0.0, time.time() - first.archived.cut.wall_ms / 1000)
+    deadline = time.monotonic() + HELD_BACK_WAIT_S - age_s
+    if age_s < HELD_BACK_WAIT_S:
+        logger.warning("this read waits for a later restore point, because %s", _describe_blocked(blocked))
+
+    latest = first
+    while blocked and time.monotonic() < deadline:
+        await asyncio.sleep(_HELD_BACK_POLL_S)
+        cut = await newest_cut(bucket)
+        if cut is not None and cut.number != latest.archived.cut.number:
+            latest = await plan(await ArchivedTopics.read(bucket))
+            blocked = [
+                each
+                for each in latest.held_back(end)
+                if each.end < needed_ends.get((each.topic_id, each.index), 0)
+            ]
+    if not blocked:
+        return latest
+
+    stable_ends = {(each.topic, each.index): each.end for each in latest.held_back(end)}
+    raise IncompleteRead(
+        f"cannot read the archive to its end, because {_describe_blocked(blocked)}",
+        hint=f"pass at={latest.archived.cut.number} to get all committed records of the newest restore "
+        f"point. If a later read will continue at this one's offsets, pass end={stable_ends} instead",
+    )
+
+
+def _describe_blocked(blocked: Sequence[ArchivedPartition]) -> str:
+    first, *others = blocked
+    also = f", and records of {len(others)} more partitions" if others else ""
+    offsets = f"{first.held_back[0]} to {first.held_back[-1]}"
+    return f"an open transaction holds back the offsets {offsets} of {first}{also}"
 
 
 async def _topics_of_cluster(bucket: Bucket, root: str, cluster: str, at: PointName | None) -> ArchivedTopics:

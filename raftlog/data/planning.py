@@ -79,7 +79,7 @@ def find_spans(
         isolation: With "read_committed", a partition ends where its first open transaction begins.
         positions: The group's committed offsets, if the caller already has them.
         is_bounded: Whether these spans are all that the user will get. They then include the committed
-            records behind an open transaction, or a warning is logged (see ``ReadEnds``).
+            records behind an open transaction, or IncompleteRead is raised (see ``ReadEnds``).
 
     Raises:
         The same errors as :func:`~raftlog.data.spans.resolve`.

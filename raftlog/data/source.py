@@ -263,12 +263,12 @@ def read_topic(
     if archive is not None:
         name = cluster or Environment.read().cluster
 
-        def find(start: Where = "earliest", end: Where = "latest") -> list[Span]:
+        def find(start: Where = "earliest", end: Where = "latest", *, is_sample: bool = True) -> list[Span]:
             return io_thread().call(
-                find_archived(archive, name, names, start, end, isolation=checked_isolation, at=at)
+                find_archived(archive, name, names, start, end, checked_isolation, at, is_sample=is_sample)
             )
 
-        archived = find(start, end)
+        archived = find(start, end, is_sample=False)
         typed = None if resolver is None else resolver.of(None, archived, checked_isolation, find)
         return dataset_of(
             TopicDatasource(None, archived, checked_columns, isolation=checked_isolation, typed=typed),
