@@ -1,6 +1,7 @@
 """Times are read as people type them, and a missing zone is never guessed in silence."""
 
 from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 
@@ -44,9 +45,18 @@ def test_the_spellings_of_one_time(given, caplog):
     assert not caplog.text
 
 
-def test_a_time_without_a_zone_is_utc_and_says_so(caplog):
-    assert parse_past_time("09:00", NOW_MS) == NOW_MS
-    assert "has no zone, so it is read as UTC" in caplog.text
+@pytest.mark.parametrize(
+    "given", ["2026-12-28 09:00", "2026-12-28T09:00:00", "2026-12-28", "yesterday", "8am"]
+)
+def test_a_deletion_or_a_restore_needs_the_zone(given):
+    for parse in (parse_past_time, partial(parse_time, needs_zone=True)):
+        with pytest.raises(ConfigError, match="has no zone"):
+            parse(given, NOW_MS)
+        as_utc = parse_time(given, NOW_MS)
+        for space in ("", " "):
+            assert parse(f"{given}{space}Z", NOW_MS) == as_utc
+            assert parse(f"{given}{space}+01:00", NOW_MS) == as_utc - 3_600_000
+        assert parse(f"{given} Europe/Berlin", NOW_MS) == as_utc - 3_600_000
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,14 @@ from typing import Final
 from raftlog.errors import ConfigError
 from raftlog.util.units import LIKELY_MS_MIN
 
+_OTHER_TIMES: Final = (
+    "@MS (milliseconds since 1970), 'yesterday 14:30 Europe/Berlin', or a time ago (90s, 30m, 2h, 1d)"
+)
 TIMES_HELP: Final = (
-    "a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), @MS "
-    "(milliseconds since 1970), 'yesterday 14:30 Europe/Berlin', or a time ago (90s, 30m, 2h, 1d)"
+    f"a date and time (ISO 8601; UTC unless it has an offset, as in 2024-05-01T09:00+02:00), {_OTHER_TIMES}"
+)
+ZONED_TIMES_HELP: Final = (
+    f"a date and time with its zone (ISO 8601, as in 2024-05-01T09:00+02:00), {_OTHER_TIMES}"
 )
 POINT_HELP: Final = (
     "a name, a number, or a time such as '2026-12-28 09:00Z', 'yesterday 14:30 Europe/Berlin' or '2h ago'"

@@ -31,7 +31,7 @@ from raftlog.cli.session import (
 )
 from raftlog.cli.status import is_under_replicated, partitions_table, replicas_table
 from raftlog.cli.tables import Table
-from raftlog.cli.times import POINT_HELP, TIMES_HELP, as_written, check_number, say_time
+from raftlog.cli.times import POINT_HELP, ZONED_TIMES_HELP, as_written, check_number, say_time
 from raftlog.errors import ConfigError
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_size, format_setting
@@ -326,7 +326,7 @@ def delete_records(
             "--before",
             metavar="latest|TIME|OFFSET",
             help="Which records to delete: all (latest), those before a time, or those below an offset "
-            f"(for each partition in --partition). A time is {TIMES_HELP}.",
+            f"(for each partition in --partition). A time is {ZONED_TIMES_HELP}.",
         ),
     ],
     cluster: ClusterOption = "default",
@@ -370,10 +370,11 @@ def _parse_before(text: str, topic: str, partitions: list[int] | None) -> Before
 
     if text == "latest":
         return "latest"
-    moment = parse_time(text, now_ms=time.time_ns() // 1_000_000)
+    moment = parse_time(text, now_ms=time.time_ns() // 1_000_000, needs_zone=True)
     if moment is None:
         raise ConfigError(
-            f"--before must be latest, an offset or a time, got {text!r}", hint=f"a time is {TIMES_HELP}"
+            f"--before must be latest, an offset or a time, got {text!r}",
+            hint=f"a time is {ZONED_TIMES_HELP}",
         )
     return as_written(text, moment)
 

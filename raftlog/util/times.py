@@ -1,8 +1,11 @@
-"""Parses the times that users write, for all commands. A time without a zone is UTC, as in Kafka's tools."""
+"""Parses the times that users write, for all commands.
+
+A time without a zone is UTC, as in Kafka's tools. Deletions and restores require the zone, because a mistake
+of a few hours would destroy data there.
+"""
 
 from __future__ import annotations
 
-import logging
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple
@@ -10,8 +13,6 @@ from zoneinfo import ZoneInfo
 
 from raftlog.errors import ConfigError
 from raftlog.util.units import parse_span
-
-logger = logging.getLogger("raftlog.client")
 
 _CLOCK_SKEW_MS: Final = 60_000
 _CHARS_MAX: Final = 100
@@ -21,7 +22,7 @@ _TIME: Final = re.compile(
     r"""
     (?P<day> \d{4}[-/]\d\d?[-/]\d\d? (?!\d) | today | yesterday )? (?: T | ,?\ (?:at\ )? )?
     (?: (?P<hour>\d\d?) (?= : | \ ?[ap]m ) (?: :(?P<minute>\d\d) (?: :(?P<second>\d\d (?:[.,]\d+)?) )? )?
-        (?: \ ?(?P<half>[ap]m)\b )? )?
+        (?: \ ?(?P<half>[ap]m)(?=\b|Z) )? )?
     \ ?(?P<zone> Z | UTC | GMT | (?:UTC|GMT)?[-+]\d\d?(?::?[0-5]\d)? | [a-z]+(?:/[a-z_-]+)+ )?
     """,
     re.VERBOSE | re.IGNORECASE | re.ASCII,
@@ -33,11 +34,12 @@ def format_time(ms: int) -> str:
     return f"{_EPOCH + ms * _MS:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def parse_time(text: str, now_ms: int) -> int | None:
+def parse_time(text: str, now_ms: int, *, needs_zone: bool = False) -> int | None:
     """Parse a time into milliseconds since 1970, rounded up. Return None if the string is not a valid time.
 
     Args:
         now_ms: The current time. Relative times such as "30m" count back from it, but not beyond 1970.
+        needs_zone: If True, a date or a time of day without a zone counts as ambiguous.
 
     Raises:
         ConfigError: The time is ambiguous.
@@ -45,16 +47,16 @@ def parse_time(text: str, now_ms: int) -> int | None:
     parsed = _parse(text, now_ms)
     if parsed is None:
         return None
+    if needs_zone and parsed.lacks_zone:
+        raise _missing_zone_error(text)
     return -(-parsed.microseconds // 1000)  # Negating twice makes the division round up.
 
 
 def parse_past_time(given: str | datetime, now_ms: int) -> int:
     """Parse the time by which a user selects a restore point. Return milliseconds since 1970, rounded down.
 
-    A string without a time zone is read as UTC, as it is everywhere in raftlog, and a warning is logged.
-
     Raises:
-        ConfigError: The time is invalid, ambiguous or in the future.
+        ConfigError: The time is invalid, ambiguous or in the future, or lacks its zone.
     """
     if isinstance(given, datetime):
         if given.utcoffset() is None:
@@ -68,11 +70,7 @@ def parse_past_time(given: str | datetime, now_ms: int) -> int:
             )
         ms = parsed.microseconds // 1000
         if parsed.lacks_zone:
-            logger.warning(
-                "the time %r has no zone, so it is read as UTC; for another zone, append its offset or its "
-                "name, such as +01:00 or Europe/Berlin",
-                given,
-            )
+            raise _missing_zone_error(str(given))
 
     if ms > now_ms + _CLOCK_SKEW_MS:
         raise ConfigError(
@@ -80,6 +78,13 @@ def parse_past_time(given: str | datetime, now_ms: int) -> int:
             hint="check its date and its zone",
         )
     return max(ms, 0)
+
+
+def _missing_zone_error(text: str) -> ConfigError:
+    return ConfigError(
+        f"the time {text[:_CHARS_MAX]!r} has no zone",
+        hint="append Z for UTC, an offset such as +01:00, or a name such as Europe/Berlin",
+    )
 
 
 class _Parsed(NamedTuple):

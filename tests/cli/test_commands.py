@@ -64,6 +64,8 @@ def test_records_are_deleted(run: Run, topic: str) -> None:
     ok(run("topics", "delete-records", topic, "--before", "2", "--partition", "1", input="y\n"))
     assert ok(run("consume", topic)).split() == ["c"]
     ok(run("topics", "delete-records", topic, "--before", "1d", "--yes"))
+    assert "has no zone" in run("topics", "delete-records", topic, "--before", "2020-01-01", "--yes").stderr
+    ok(run("topics", "delete-records", topic, "--before", "2020-01-01Z", "--yes"))
     assert ok(run("consume", topic)).split() == ["c"]
     ok(run("topics", "delete-records", topic, "--before", "latest", "--yes"))
     assert ok(run("consume", topic)) == ""
