@@ -13,10 +13,12 @@ from raftlog.archive.ownership import take
 from raftlog.archive.store_errors import translate_error
 from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DataDirError
+from raftlog.storage.witnessed import WITNESSED_PATH
 from simulator.environment.bucket import SimBucket
 from simulator.environment.disk import CrashMode, SimDisk
 from tests.broker.archiving.archive_kit import Site, close_clusters
 from tests.broker.archiving.claim_kit import claim, copy, start
+from tests.broker.bootstrap.bootstrap_kit import recover
 
 pytestmark = pytest.mark.usefixtures(close_clusters.__name__)
 
@@ -37,7 +39,13 @@ def copies_of(site: Site) -> dict[int, SimDisk]:
 
 
 def start_from_disks(site: Site, *, take_over: bool = False) -> tuple[str, ...]:
-    """Claim the archive and start the brokers, as ``raftlog start`` does. Return the warnings."""
+    """Claim the archive and start the brokers, as ``raftlog start`` does. Return the warnings.
+
+    A start first compares the disks with each other, and would reject most of these before it reads the
+    archive. They therefore lose that evidence here, like disks that raftlog 1.9 has left.
+    """
+    for disk in site.cluster.disks.values():
+        site.cluster.run(disk.remove(WITNESSED_PATH))
     claimed = site.run(claim(site, take_over=take_over).keep("", site.now_ms()))
     start(site, claimed, site.url)
     return claimed.warnings
@@ -135,6 +143,16 @@ def test_two_old_disks_of_three_are_rejected_and_the_advice_keeps_the_third(
     site.cluster.disks[left_out] = set_aside
     assert start_from_disks(site) == ()
     assert site.read("orders") == ([*EARLY, *LATE], [])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copied", ["stopped", "running"])
+def test_the_archive_accepts_old_disks_that_were_recovered_with_a_current_one(copied: str) -> None:
+    site, old = outdated(3, copied)
+    site.cluster.disks |= {1: old[1], 2: old[2]}
+    assert recover(site).old_copies == (1, 2)
+    assert start_from_disks(site) == ()
+    assert site.read("orders")[0] == [*EARLY, *LATE]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.metadata_logs import check_no_old_copies, read_metadata_log
 from raftlog.broker.replication.old_copies import SAVE_INTERVAL_S
 from raftlog.errors import DamagedData, DataDirError
@@ -126,8 +127,21 @@ def test_an_old_copy_cannot_outvote_the_current_disk_after_all_brokers_have_rest
     host.close()
 
 
+def interrupt_recovery(cluster) -> None:
+    """Begin a recovery, and end it once the first Raft group has its new timeline."""
+
+    def report(step: str) -> None:
+        if "continues on" in step:
+            raise InterruptedError
+
+    stores, disks, loss = cluster.run(examine({str(each): disk for each, disk in cluster.disks.items()}))
+    with pytest.raises(InterruptedError):
+        cluster.run(force_recovery(loss, stores, disks, 0, report), node="recover")
+    cluster.disks.update({each: disk.kill() for each, disk in disks.items()})
+
+
 @pytest.mark.quick_cases("moments")
-@pytest.mark.parametrize("different", ["moments", "runs", "runs, and rejected"])
+@pytest.mark.parametrize("different", ["moments", "runs", "runs, and rejected", "runs, and interrupted"])
 def test_a_recovery_continues_from_the_newest_of_several_snapshots(different: str) -> None:
     host = run_without_invariants(2)
     cluster = host.cluster
@@ -147,6 +161,8 @@ def test_a_recovery_continues_from_the_newest_of_several_snapshots(different: st
         check_disks(cluster, 0, 1, 2)
     if different == "runs, and rejected":
         cluster.run(mark_outdated(snapshots[0], "another broker has said so"))
+    if different == "runs, and interrupted":
+        interrupt_recovery(cluster)
 
     assert recover(host).old_copies == (0, 1)
     check_disks(cluster, 0, 1, 2)
