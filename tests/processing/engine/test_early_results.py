@@ -2,6 +2,7 @@
 
 import json
 import random
+from dataclasses import replace
 
 import pytest
 
@@ -35,6 +36,12 @@ def results_of(items):
     return [each for item in items if not item.is_dead for each in item.all_outputs() if each.topic is None]
 
 
+def rounded(output):
+    """Hide the order in which a hopping window has added its panes."""
+    value = json.loads(output.value, parse_float=lambda text: float(f"{float(text):.11g}") or 0)
+    return replace(output, value=value)
+
+
 @pytest.mark.quick_cases("a serde-0", "no key-0", "one key for all-0")
 @pytest.mark.parametrize("seed", seeds(1, 8))
 @pytest.mark.parametrize("kind", KINDS)
@@ -46,6 +53,8 @@ def test_a_transaction_writes_the_last_result_that_early_true_writes_for_each_wi
         for call, early in ((StateCall, "batch"), (without_shortcuts, True))
     )
     left = [Record("in", 0, n, at, key, value) for n, (key, value, at) in enumerate(random_rows(rng, 300))]
+    size_ms, step_ms, _ = SHAPES[seed % 4]
+    is_hopping = size_ms > step_ms
     dropped = 0
     while left:
         batch, left = left[: (count := rng.choice([10, 100]))], left[count:]
@@ -57,7 +66,10 @@ def test_a_transaction_writes_the_last_result_that_early_true_writes_for_each_wi
             for item in expected_items
             for each in results_of([item])
         }
-        assert sorted(results_of(items), key=repr) == sorted(latest.values(), key=repr)
+        comparable = rounded if kind == "aggregates" and is_hopping else repr
+        assert sorted(map(comparable, results_of(items)), key=repr) == sorted(
+            map(comparable, latest.values()), key=repr
+        )
         assert [each.record for each in items if each.is_dead] == [
             each.record for each in expected_items if each.is_dead
         ]
