@@ -90,8 +90,8 @@ class Advice:
         return StateMismatch(
             f"group {self._group} cannot use offset {record.offset} of {record.topic}[{record.partition}], "
             f"which holds records that were aggregated for the open windows of {header.window}",
-            hint="if the program has changed, run the version with that window once with until='end'; "
-            f"otherwise {self._start_afresh()}",
+            hint="if the window or its aggregates have changed, run the former version once with "
+            f"until='end'; otherwise {self._start_afresh()}",
         )
 
     def other_clock(self, *, had_event_time: bool) -> StateMismatch:

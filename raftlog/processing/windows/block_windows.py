@@ -229,7 +229,9 @@ class NamedFixedWindows(NamedWindows, FixedWindows):
         return True
 
     def add_block(self, step: Step, part: PartitionState, header: BlockHeader, data: bytes) -> bool:
-        """Store a block from the previous stage, unless it is damaged, late, or made for other windows."""
+        """Store a block from the previous stage, unless it is damaged, late, or made for other windows or
+        fields.
+        """
         pane = Pane(*header.pane)
         try:
             block = decode_block(data)
@@ -237,6 +239,12 @@ class NamedFixedWindows(NamedWindows, FixedWindows):
         except msgspec.DecodeError, TypeError, ValueError:
             return False
         if header.window != str(self.grid) or pane.first[0] <= part.watermark or not is_valid:
+            return False
+        # A block cannot show that a new field is misspelt, so a version that has not added a record yet must
+        # not drop any of its aggregates.
+        is_untried = part.saved.former is not msgspec.UNSET and not part.has_succeeded
+        drops_some = block.tables.keys() - self.aggregates.by_definition.keys()
+        if is_untried and drops_some and self.aggregates.requires_other_fields(block.tables):
             return False
 
         step.flush()  # Earlier records must be stored first.

@@ -94,6 +94,20 @@ def test_a_version_that_never_changes_a_window_drops_no_aggregate():
         assert world.drain() == Counter(records=200, results=18)
 
 
+def test_a_version_with_a_misspelt_field_drops_no_aggregate_of_waiting_blocks():
+    with Clicks() as world:
+        world.feed(1, 90)
+        world.finish()
+        world.feed(90, 359)
+        world.regroup_only()
+
+        misspelt = windows.tumbling("1m", {"records": agg.count(), "sum": agg.sum("typo")})
+        with pytest.raises(StateMismatch, match="run the former version once"):
+            world.finish(operator=misspelt)
+        world.finish()
+        assert world.drain() == Counter(records=200, results=18)
+
+
 # -- late records --------------------------------------------------------------------------------------------
 
 
