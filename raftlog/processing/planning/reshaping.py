@@ -120,6 +120,8 @@ class _Plan:
     """The topics that have moved from one remaining stage to another, as (former reader's group, topic)
     pairs.
     """
+    topics_losing_note: set[str] = field(default_factory=set)
+    """The kept topics whose start note is deleted, so that their reader's offset must pass it."""
     positions: dict[str, Offsets] = field(default_factory=dict)
     """The offsets at which to continue in each topic that is now read by a different stage, or by no stage.
     """
@@ -512,6 +514,7 @@ class _Reshaper:
             # the position past the note, so that it is deleted. The input must not be read again, and a
             # later attempt to remove the stage might do that if it found the note.
             position[TopicPartition(topic, 0)] = 1
+            plan.topics_losing_note.add(topic)
         plan.stages_with_kept_topic.add(stage)
         plan.positions[topic] = position
         plan.warnings.append(": ".join(describe_leftover_records(topic, self._cluster.name)))
@@ -686,6 +689,7 @@ class _Reshaper:
         """Commit the plan's positions for the groups that take their topics over."""
         new_stages = {stage.group for stage in self._stages[:-1] if stage.sink not in survey.topics}
         newly_kept = {internal_topic_of(stage) for stage in plan.stages_with_kept_topic if survey.read[stage]}
+        newly_kept |= plan.topics_losing_note
 
         for topic, offsets in sorted(plan.positions.items()):
             # If no stage reads the topic any more, store its position in the pipeline's main group, so that a
