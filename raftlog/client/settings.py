@@ -318,10 +318,10 @@ class QueueSettings(TypedDict, Generic[ValueT], total=False):
       topic is created. If nothing else determines the value, it is 'keep'.
     - result_serde = None: Converts results to and from bytes, if they have another type than the tasks.
       Defaults to ``serde``.
-    - private_ids = False: Whether the tasks that this process puts get ids that cannot be guessed. Each id
-      then ends in a random token, without which no lookup finds the task. Workers write the results of such
-      tasks in transactions, so they arrive a little later. Except for ``result``, a lookup needs the
-      permission to read the queue's topic.
+    - private_ids = False: Whether the ids of the tasks that this process puts are secret even from other
+      users of the cluster. Such an id ends in a random token, whereas any user who may describe the topic can
+      compute the checksum in an ordinary id. Workers write the results of such tasks in transactions, so they
+      arrive a little later. Except for ``result``, a lookup needs the permission to read the queue's topic.
     """
 
     group: str | EllipsisType

@@ -29,6 +29,9 @@ class FakeLaunch:
     def ray_address(self) -> str | None:
         return self.address
 
+    def started_own_ray(self) -> bool:
+        return False
+
     def start(self, options: StartOptions) -> Bootstrap:
         self.started_with = options
         return self.find(options.name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from unittest.mock import AsyncMock
 from urllib.parse import quote
@@ -18,6 +19,7 @@ from tests.console.console_kit import Browser
 
 NAME = "a/b ✓ ?&#"
 """A group name with characters that are special in URLs. Groups can have any name."""
+START_MS = int(time.time()) * 1000
 
 
 @pytest.fixture
@@ -27,7 +29,7 @@ def log(cluster: LocalCluster) -> Iterator[Log]:
     log.create_topic("orders", exist_ok=True)
     with log.producer() as producer:
         for number in range(10 - log.describe_topic("orders").partitions[0].records):
-            producer.send("orders", b"%d" % number, timestamp_ms=1_000 + number)
+            producer.send("orders", b"%d" % number, timestamp_ms=START_MS + number)
     log.commit_offsets(NAME, {("orders", 0): 6})
     return log
 
@@ -51,7 +53,7 @@ def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
 def test_a_reset_is_previewed_before_it_is_applied(log: Log, browser: Browser, writer: Browser) -> None:
     assert preview(browser, "to=earliest") == (0, 0, 6)
     assert preview(browser, "to=latest") == (10, 4, 0)
-    assert preview(browser, "to=time&ms=1008") == (8, 2, 0)
+    assert preview(browser, f"to=time&ms={START_MS + 8}") == (8, 2, 0)
     assert preview(browser, "to=offset&partition=0&offset=5") == (5, 0, 1)
     assert log.describe_group(NAME).offsets[0].committed == 6
     body = {"group": NAME, "topic": "orders", "offsets": {"0": 8}}

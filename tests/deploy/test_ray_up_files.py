@@ -139,7 +139,7 @@ def test_every_command_gets_an_options_file_that_keeps_the_kafka_port_closed(pat
     assert configured_data_dir() == data_dir
     assert "kafka_port" not in load(ROOT / name)["config"]
     text = (ROOT / name).read_text()
-    assert text.index("--login required") < text.index("# kafka_port:")
+    assert text.index("raftlog users add") < text.index("# kafka_port:")
 
 
 def test_all_deployment_files_use_the_same_ray_and_raftlog_versions() -> None:

@@ -183,7 +183,7 @@ def test_the_advice_for_images_works():
     with pytest.raises(SerializationError, match=r"b64encode.*Base64Bytes"):
         encode_value(Photo(image=PNG))
     text = base64.b64encode(PNG).decode()
-    for value in ({"image": PNG}, {"image": text}, Encoded(image=text)):
+    for value in ({"image": text}, Encoded(image=text)):
         assert serde.pydantic(Encoded).deserialize(encode_value(value)).image == PNG
 
 

@@ -88,7 +88,7 @@ class Exchange(PlainFunction):
 
     def _is_dense(self, step: Step, columns: Columns) -> bool:
         """Return whether the blocks of these records would stand for several records each."""
-        blocks_max = columns.period_count(self._window.grid.step_ms) * step.call.sink.partition_count
+        blocks_max: int = columns.period_count(self._window.grid.step_ms) * step.call.sink.partition_count
         return len(columns) >= _BLOCK_RECORDS_MIN * blocks_max
 
     def _add_run(

@@ -387,9 +387,9 @@ def test_state_of_a_newer_release(world: StateWorld) -> None:
     world.add("a")
     world.count()
     progress = json.loads(world.records("g.state")[-1].value)
-    world.write([(b"p", json.dumps({"version": 5}).encode(), 0)], "g.state")
+    world.write([(b"p", json.dumps({"version": 6}).encode(), 0)], "g.state")
     world.add("a")
-    assert "install the newer release" in mismatch(world, "has format version 5, but this release reads 4")
+    assert "install the newer release" in mismatch(world, "has format version 6, but this release reads 5")
     world.write([(b"p", json.dumps(progress).encode(), 0)], "g.state")
     world.count()
     assert world.values() == ["a1", "a2"]
