@@ -112,12 +112,7 @@ PARTS: Final = {
     "network": Part("network.py", "--rounds 1 --calls 20 --seconds 0.02 --warm-up 0", _KAFKA, _WARM_LIMIT_S),
     "models": Part("models.py", "--scale 0.125", ("ray", "onnxruntime")),
     # With fewer records, Flink would finish before its first checkpoint.
-    "jobs": Part(
-        "operators.py targets --rounds 1 --warm-ups 6",
-        "--records 20000 --warm-ups 0",
-        ("Java",),
-        limit_s=3600,
-    ),
+    "jobs": Part("operators.py targets", "--rounds 1 --records 20000 --warm-ups 0", ("Java",), limit_s=3600),
     "pipeline": Part(
         "pipeline.py",
         "--rounds 1 --records 20000 --warm-ups 0 --windows 1",
