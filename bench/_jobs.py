@@ -224,7 +224,7 @@ KINDS: Final = {
         "the same with a time field", _hour, _both_values, event_time={"timestamp": "at"}
     ),
     "join-json": _join(
-        "the same with `serde.json`", _hour, _key, settings={"value_deserializer": raftlog.serde.json}
+        "the same with `raftlog.serde.json`", _hour, _key, settings={"value_deserializer": raftlog.serde.json}
     ),
     "join-left": _join(
         '`joins.interval` within 10 s, with `how="left"`',
