@@ -57,9 +57,10 @@ class TaskQueue(TaskProcessorAdapter):
         )
 
     Each task is a record whose header ``task`` holds the handler's name, and whose value is ``{"args": […],
-    "kwargs": {…}}``. Its result is committed in the step that finishes it. With ``version`` 2, the value also
-    has ``"version": 2``, and bytes in it and in the result are ``{"__type__": "base64", "__value__": "…"}``.
-    The other types that JSON lacks are "bytearray", "datetime", "date", "time", "decimal" and "uuid".
+    "kwargs": {…}, "version": 2}``. Its result is committed in the step that finishes it. Bytes in both are
+    ``{"__type__": "base64", "__value__": "…"}``. The other types that JSON lacks are "bytearray", "datetime",
+    "date", "time", "timedelta" (in microseconds), "decimal" and "uuid". A task without "version" is plain
+    JSON, and such values in its result become strings.
 
     A failed task is retried after a second, and the delay doubles up to 60 seconds. If no replica has its
     handler, the delay begins at 10 seconds. A task that two replicas have died with runs alone in the next
@@ -88,7 +89,6 @@ class TaskQueue(TaskProcessorAdapter):
 
         self._config = config
         self._settings = TaskQueueConfig.model_validate(config.adapter_config)
-        # Version 2 of the task format keeps types that JSON lacks, such as bytes and datetimes.
         self._is_version_2 = self._settings.version == 2
         self._retries = RETRIES_MAX if retries is None else retries
         self._concurrency = _CONCURRENCY
@@ -208,7 +208,7 @@ class TaskQueue(TaskProcessorAdapter):
             SerializationError: an argument cannot be serialised as JSON.
             DeliveryTimeout: no broker acknowledged the task. It may or may not have been added.
         """
-        value = encode_call(task_name, args, kwargs, keeps_types=self._is_version_2)
+        value = encode_call(task_name, args, kwargs)
         key = options.pop("key", None)
         delay = _delay(options.pop("countdown", None), options.pop("eta", None))
         priority = options.pop("priority", None) or 0
@@ -268,7 +268,7 @@ class TaskQueue(TaskProcessorAdapter):
             value = self._queue.result(task_id, timeout=RESULT_TIMEOUT_S)  # raises if the result has expired
         except ConfigError:  # the queue keeps no results
             return TaskResult(id=task_id, status="FINISHED", result=None)
-        result = None if value is None else decode(value, keeps_types=self._is_version_2)
+        result = None if value is None else decode(value)
         return TaskResult(id=task_id, status="SUCCESS", result=result)
 
     def cancel_task_sync(self, task_id: str) -> None:

@@ -4,18 +4,17 @@ A task is a record with the task's name in the ``task`` header, and the JSON val
 ``{"args": […], "kwargs": {…}}``. A result is JSON too. NaN is allowed, arrays become lists, and dataclasses
 and pydantic models become dicts.
 
-If the task's value also has ``"version": 2``, the task and its result keep the types in ``_KEPT_TYPES``. Such
-a value is written as a *marker*, ``{"__type__": "uuid", "__value__": "…"}``. Otherwise it becomes a string.
+The value also has ``"version": 2``, which says that the task and its result keep the types in
+``_KEPT_TYPES``. Such a value is written as a *marker*, ``{"__type__": "uuid", "__value__": "…"}``. A task
+without that entry, from release 1.x or from a program outside Serve, is plain JSON, and so is its result.
 """
 
 from __future__ import annotations
 
 import json
-import logging
-import threading
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence
-from datetime import date, datetime, time
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -27,8 +26,6 @@ from raftlog.errors import DeserializationError, RaftlogError, SerializationErro
 from raftlog.record.task_records import ID_HEADER, token_of
 from raftlog.record.types import Record
 from raftlog.util.json_values import is_tensor, to_plain
-
-log = logging.getLogger("raftlog.serve")
 
 TASK_HEADER: Final = "task"
 _DEAD_HEADER_PREFIX: Final = "dead."
@@ -42,14 +39,17 @@ _KEPT_TYPES: Final[dict[str, tuple[type, Callable[[Any], str], Callable[[str], A
     "datetime": (datetime, datetime.isoformat, datetime.fromisoformat),  # a datetime is also a date
     "date": (date, date.isoformat, date.fromisoformat),
     "time": (time, time.isoformat, time.fromisoformat),
+    "timedelta": (
+        timedelta,
+        lambda value: str(value // timedelta(microseconds=1)),
+        lambda text: timedelta(microseconds=int(text)),
+    ),
     "decimal": (Decimal, str, Decimal),
     "uuid": (UUID, str, UUID),
 }
 """For the name in each marker: the type, and the functions that convert a value to and from a string."""
 _KEPT_CLASSES: Final = tuple(kind for kind, _, _ in _KEPT_TYPES.values())
 _DECODE_ERRORS: Final = ValueError, TypeError, LookupError, ArithmeticError, AttributeError, RecursionError
-_warned = threading.Event()
-"""Set once this process has warned that version 1 changes the type of a value."""
 
 
 class UnknownHandler(RaftlogError):
@@ -98,19 +98,10 @@ def encode(value: Any, what: str, *, keeps_types: bool) -> bytes:
                 return {"__type__": name, "__value__": write(part)}
         return _to_json_compatible(part, builtin_types=_KEPT_CLASSES, str_keys=True)
 
-    def with_warning(part: Any) -> Any:
-        if isinstance(part, _KEPT_CLASSES) and not _warned.is_set():
-            _warned.set()
-            log.warning(
-                '%s has a value of type %s, which arrives as a string. To keep such types, set "version": 2 '
-                "in adapter_config",
-                what,
-                type(part).__name__,
-            )
-        return _to_json_compatible(part)
-
     try:
-        text = json.dumps(value, default=with_marker if keeps_types else with_warning, separators=(",", ":"))
+        text = json.dumps(
+            value, default=with_marker if keeps_types else _to_json_compatible, separators=(",", ":")
+        )
     except (TypeError, ValueError, RecursionError) as error:
         raise SerializationError(f"{what} cannot be written as JSON: {error}") from error
     # A dict of the user's that looks like a marker would arrive as a value of another type. Within a string,
@@ -127,21 +118,21 @@ def _from_marker(decoded: dict[str, Any]) -> Any:
     return read(decoded["__value__"])
 
 
-def decode(value: bytes, *, keeps_types: bool) -> Any:
+def decode(value: bytes) -> Any:
     """Deserialise a task's result.
 
     Raises:
         DeserializationError: the result is not valid JSON, perhaps because a worker outside Serve wrote it.
     """
     try:
-        return json.loads(value, object_hook=_from_marker if keeps_types else None)
+        return json.loads(value, object_hook=_from_marker)
     except _DECODE_ERRORS as error:
         raise DeserializationError(
             f"cannot read the task's result, because it is not valid JSON: {error}"
         ) from error
 
 
-def encode_call(name: str, args: Any, kwargs: Any, *, keeps_types: bool) -> bytes:
+def encode_call(name: str, args: Any, kwargs: Any) -> bytes:
     """Validate a task's name and arguments, and return its record value.
 
     Raises:
@@ -155,10 +146,8 @@ def encode_call(name: str, args: Any, kwargs: Any, *, keeps_types: bool) -> byte
     if kwargs is not None and not isinstance(kwargs, Mapping):
         raise TypeError(f"kwargs of task {name!r} must be a dict, got {type(kwargs).__name__}")
 
-    call: dict[str, Any] = {"args": args or (), "kwargs": kwargs or {}}
-    if keeps_types:
-        call["version"] = 2
-    return encode(call, f"an argument of task {name!r}", keeps_types=keeps_types)
+    call = {"args": args or (), "kwargs": kwargs or {}, "version": 2}
+    return encode(call, f"an argument of task {name!r}", keeps_types=True)
 
 
 def decode_call(task: Record, issue_id: Callable[[str, TaskId], str]) -> Call:

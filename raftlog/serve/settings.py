@@ -60,10 +60,8 @@ class TaskQueueConfig(Settings):
     default.
     """
     version: Literal[1, 2] = 1
-    """Use 2, in callers and consumers alike. With 2, task ids are private (see ``private_ids`` of a
-    queue), and ``async`` handlers run on the replica's event loop. Bytes, datetimes, dates, times, decimals
-    and UUIDs keep their types in arguments and results. With 1, those values become strings, and ``async``
-    handlers share a separate event loop.
+    """With 2, ``async`` handlers run on the replica's event loop, and task ids are private (see
+    ``private_ids`` of a queue). With 1, ``async`` handlers share a separate event loop.
     """
 
     def connect(self) -> Log:

@@ -1,13 +1,14 @@
-"""Tests what ``"version": 2`` changes in the Serve adapter, and the time limit in both versions."""
+"""Tests the types of Serve's tasks, what ``"version": 2`` changes, and the time limit in both versions."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
+import json
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from datetime import UTC, date, datetime, time
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
@@ -36,6 +37,7 @@ VALUES = [
     datetime(2026, 1, 2, 3, 4, 5, 6, UTC),
     date(2026, 1, 2),
     time(3, 4),
+    timedelta(days=-1, microseconds=7),
     Decimal("1.10"),
     UUID(int=7),
     {"__type__": "base64", "text": ',"__value__":'},
@@ -76,15 +78,15 @@ def call_of(value: bytes) -> messages.Call:
 
 def test_types_are_kept_also_inside_a_dataclass() -> None:
     holder = dataclasses.make_dataclass("Holder", ["values"])(VALUES)
-    call = call_of(messages.encode_call("echo", VALUES, {"holder": holder}, keeps_types=True))
+    call = call_of(messages.encode_call("echo", VALUES, {"holder": holder}))
     assert repr((call.args, call.kwargs)) == repr((VALUES, {"holder": {"values": VALUES}}))
 
 
 def test_a_dict_that_looks_like_a_marker_is_never_converted() -> None:
     marker = {"__type__": "base64", "__value__": "YQ=="}
     with pytest.raises(SerializationError, match="'__value__' is reserved"):
-        messages.encode_call("echo", [b"a", marker], None, keeps_types=True)
-    assert call_of(messages.encode_call("echo", [marker], None, keeps_types=False)).args == [marker]
+        messages.encode_call("echo", [b"a", marker], None)
+    assert call_of(json.dumps({"args": [marker], "kwargs": {}}).encode()).args == [marker]
 
 
 @pytest.mark.parametrize(
@@ -94,15 +96,25 @@ def test_a_broken_marker_is_reported(marker: str) -> None:
     with pytest.raises(messages.UnreadableTask):
         call_of(b'{"args":[{"__type__":%s}],"kwargs":{},"version":2}' % marker.encode())
     with pytest.raises(DeserializationError):
-        messages.decode(b'{"__type__":%s}' % marker.encode(), keeps_types=True)
+        messages.decode(b'{"__type__":%s}' % marker.encode())
 
 
-def test_version_1_writes_strings_and_warns_once(caplog: pytest.LogCaptureFixture) -> None:
-    messages._warned.clear()
-    for _ in range(2):
-        written = messages.encode_call("echo", [b"\x89PNG", Decimal("1.10")], None, keeps_types=False)
-        assert written == b'{"args":["iVBORw==","1.10"],"kwargs":{}}'
-    assert caplog.text.count('set "version": 2') == 1
+def test_types_are_kept_by_default_and_a_task_of_1_9_still_runs(configure: Configures) -> None:
+    class Echo:
+        def __init__(self) -> None:
+            self.loop = asyncio.get_running_loop()
+
+        @task_handler
+        async def echo(self, *values: Any) -> Any:
+            return [asyncio.get_running_loop() is self.loop, Decimal("1.10"), *values]
+
+    config = configure()
+    queue = instantiate_adapter_from_config(config)
+    old_id = queue._queue.put(b'{"args":["iVBORw=="],"kwargs":{}}', headers=[("task", b"echo")])
+    new_id = queue.enqueue_task_sync("echo", VALUES).id
+    with replica_on_a_loop(config, Echo):
+        assert ended(queue, old_id).result == [False, "1.10", "iVBORw=="]
+        assert repr(ended(queue, new_id).result) == repr([False, Decimal("1.10"), *VALUES])
 
 
 @pytest.mark.slow
