@@ -8,10 +8,12 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
+from raftlog.client.cluster import sigterm
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.outages import inherits_deadline, no_deadline
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import KIB, ProducerConfig, QueueConfig
+from raftlog.errors import Closed
 from raftlog.queues.context import QueueContext
 from raftlog.queues.custom_ids import put_once
 from raftlog.queues.encoding import Header, TaskEncoder
@@ -103,6 +105,7 @@ class QueueCore:
                 await self.context.open_as_worker()
                 # Open again, which raises if the queue was closed while the settings were being stored.
                 self._settler = Settler(self.context, await self.context.open())
+                sigterm.add_queue(self, asyncio.get_running_loop())
                 if old is not None:  # the topic was deleted and recreated
                     old.worker.leases.lose_all()
                     self._cluster.spawn(old.worker.close())
@@ -163,6 +166,20 @@ class QueueCore:
         """Wait until the outcomes of all tasks settled so far are committed."""
         if self._settler is not None:
             await self._settler.writer.flush()
+
+    def hold(self) -> None:
+        """Start no more tasks, because SIGTERM has arrived. See ``client.cluster.sigterm``."""
+        if not self.context.is_closed:
+            with suppress(RuntimeError, Closed):  # The loop was closed.
+                self.context.call_soon(self.settler.worker.prepare_to_leave)
+
+    async def settle(self) -> None:
+        """Commit the outcomes of the settled tasks and release the others, without waking the program."""
+        if not self.context.is_closed:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(sigterm.RELEASE_S / 2):
+                    await self.settler.writer.drain()
+            await self.settler.worker.leave()
 
     def close_when_idle(self) -> None:
         """Close the queue once it holds no tasks. A program may drop its handle and still settle tasks."""

@@ -119,6 +119,7 @@ class Worker:
 
         self._is_closed = False
         self._is_stopped = False
+        self._is_leaving = False
         # This is set while too many bytes of results are waiting to be written. No task starts meanwhile.
         self._has_too_many_unwritten_results = False
         self._pause_timer: asyncio.TimerHandle | None = None
@@ -256,9 +257,10 @@ class Worker:
 
     @property
     def _starts_nothing(self) -> bool:
-        """Whether no task may start for now, because of unwritten results or because of failures."""
+        """Whether no task may start for now, because of unwritten results, failures or SIGTERM."""
         return (
             self._has_too_many_unwritten_results
+            or self._is_leaving
             or self._pause_timer is not None
             or self._context.failures.error is not None
         )
@@ -613,6 +615,15 @@ class Worker:
         for receiver in waiting:
             receiver.error = None if self.is_outdated else error
             receiver.wake()
+
+    def prepare_to_leave(self) -> None:
+        """Start no more tasks. Unlike with :meth:`stop`, receivers keep waiting."""
+        self._is_leaving = True
+        self._take_back_all_chunks()
+
+    async def leave(self) -> None:
+        """Release all tasks of a process that is about to die. Unlike :meth:`close`, this raises nothing."""
+        await self._fetcher.close()
 
     async def close(self) -> None:
         """Leave the queue, which releases the tasks that this worker still holds."""

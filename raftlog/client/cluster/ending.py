@@ -214,21 +214,29 @@ def cancel_abort_after_sigterm() -> None:
 
 
 def _keep_cancelling_alarm() -> None:
+    while True:
+        cancel_rays_abort()
+        time.sleep(_ALARM_POLL_S)
+
+
+def cancel_rays_abort() -> None:
+    """Cancel the alarm that Ray has set for a SIGTERM, if there is one. Any thread may call this."""
     # The ``signal`` module does not see a handler that native code has installed.
     get_handler = ctypes.PYFUNCTYPE(ctypes.c_void_p, ctypes.c_int)(("PyOS_getsig", ctypes.pythonapi))
+    has_rays_handler = get_handler(signal.SIGALRM) and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL
+    seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+    if has_rays_handler and seconds_left > 0:
+        # A longer alarm is the program's own timeout, which has replaced Ray's and must still expire.
+        if seconds_left <= _RAY_ABORT_S:
+            signal.alarm(0)
+        # With Ray's handler in place, we would mistake the program's next alarm for Ray's.
+        restore_default_action(signal.SIGALRM)
+
+
+def restore_default_action(number: signal.Signals) -> None:
+    """Restore a signal's default action. Unlike ``signal.signal``, this works in any thread."""
     set_handler = ctypes.PYFUNCTYPE(None, ctypes.c_int, ctypes.c_void_p)(("PyOS_setsig", ctypes.pythonapi))
-
-    while True:
-        has_rays_handler = get_handler(signal.SIGALRM) and signal.getsignal(signal.SIGALRM) == signal.SIG_DFL
-        seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
-        if has_rays_handler and seconds_left > 0:
-            # A longer alarm is the program's own timeout, which has replaced Ray's and must still expire.
-            if seconds_left <= _RAY_ABORT_S:
-                signal.alarm(0)
-            # With Ray's handler in place, we would mistake the program's next alarm for Ray's.
-            set_handler(signal.SIGALRM, signal.SIG_DFL)
-
-        time.sleep(_ALARM_POLL_S)
+    set_handler(number, signal.SIG_DFL)
 
 
 def flush_logging() -> None:

@@ -87,6 +87,8 @@ class Accumulator:
         """How far a new record may fill the buffer. While sends are waiting, this is 0, so that every new one
         has to ask the line. A separate check would slow down ``append``.
         """
+        self.is_held = False
+        """True after SIGTERM, when further sends wait until the process dies."""
         # Any thread may put records into the *inbox*, from which the event loop moves them into batches.
         # Sends that cannot be buffered at once wait in the *line*. A *gate* stands for one transaction, or
         # for the lifetime of a producer without transactions, and closes when that ends.
@@ -352,6 +354,13 @@ class Accumulator:
     def set_has_line(self, has_line: bool) -> None:
         """Note whether sends are waiting, which new records must not simply pass."""
         self._limit_bytes = 0 if has_line else self.buffer_bytes
+        if self.is_held:  # Checked last, because a signal may have arrived during the line above.
+            self._limit_bytes = 0
+
+    def hold(self) -> None:
+        """Make every further ``append`` report a full buffer, unless it bypasses the line. Thread-safe."""
+        self.is_held = True
+        self._limit_bytes = 0
 
     def send_lingering_batches(self) -> None:
         """Send the open batches without waiting for more records, because a send needs their space."""

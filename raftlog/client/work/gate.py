@@ -25,6 +25,7 @@ from contextlib import contextmanager, suppress
 from types import TracebackType
 from typing import Final, NamedTuple, TypeAlias
 
+from raftlog.client.cluster import sigterm
 from raftlog.client.cluster.ending import cancel_abort_after_sigterm, protect_exit_from_sigterm
 from raftlog.client.work.failure_ledger import FailureLedger
 from raftlog.client.work.protocol import (
@@ -543,6 +544,7 @@ def watch_program() -> None:
     # Ray kills the job's processes 30 seconds later. A SIGTERM at any other time has no such limit, as when
     # a program terminates its child process, so it must still interrupt the exit.
     protect_exit_from_sigterm(_was_told_to_stop)
+    sigterm.enable()
 
 
 def _was_told_to_stop() -> bool:
