@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import lru_cache, partial
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raftlog.api.extension import connect
@@ -16,18 +15,15 @@ from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.surveying import survey
 from raftlog.data.unfit import dead_letter_newly_invalid_records
 from raftlog.schemas.shapes import Seen
-from raftlog.schemas.siblings import base_of, field_paths
 
 if TYPE_CHECKING:
     import pyarrow as pa
     import ray.data
 
-    from raftlog.data.typed import RecordPlace, TypedValues
+    from raftlog.data.typed import RecordPlace
     from raftlog.schemas.table_rules import TableRules
 
 __all__ = ["Origin", "dead_letter_table_rejects", "prepare_for_table"]
-
-logger = logging.getLogger("raftlog.data")
 
 
 def prepare_for_table(
@@ -71,42 +67,12 @@ def prepare_for_table(
         missing = tuple(name for name in needed if name not in typed.marked)
         added |= dict.fromkeys(f"_{name}" for name in missing)
         if table is not None:
-            typed = _adapted_to_table(source, typed, table, rules, is_direct=is_direct)
+            typed = typed.for_table(table, rules, is_direct, partial(_survey_again, source))
         has_places = may_reject and is_direct and typed.on_error == "dead-letters"
         source.typed = replace(typed, marked=typed.marked + missing, has_places=has_places)
 
     keep_nans_through_numpy(ds)
     return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
-
-
-def _adapted_to_table(
-    source: TopicDatasource, typed: TypedValues, table: pa.Schema, rules: TableRules, *, is_direct: bool
-) -> TypedValues:
-    """Return a source's decoder with the table's types, and warn if a transformation may drop values."""
-    typed = typed.for_table(table, rules, is_direct, partial(_survey_again, source))
-    # A sibling is an extra column, such as ``price__text``, for the values that do not fit the
-    # table's type. A transformation that does not expect it may drop it.
-    if not is_direct:
-        _warn_of_new_siblings(source, typed)
-    return typed
-
-
-def _warn_of_new_siblings(source: TopicDatasource, typed: TypedValues) -> None:
-    """Warn of the siblings that the table's types add to a transformation's input, which it may overlook."""
-    assert source.declared is not None
-    known = set(field_paths(source.declared.schema.kind))
-    for path in field_paths(typed.schema.kind):
-        if path not in known and base_of(path[-1]) is not None:
-            _warn_once(source.group, ".".join(path))
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(group: str | None, column: str) -> None:
-    logger.warning(
-        "a field has values of several types, so the transformation gets it with the table's type. Values "
-        "that do not fit that type are in the column %r, which the transformation must keep to store them",
-        column,
-    )
 
 
 def _survey_again(source: TopicDatasource, start: Seen) -> Seen:

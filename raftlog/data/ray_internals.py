@@ -108,6 +108,59 @@ def datasources_of(ds: ray.data.Dataset) -> list[Any]:
     return [datasource for datasource in found if datasource is not None]
 
 
+def functions_of(ds: ray.data.Dataset) -> list[Any]:
+    """Return the program's functions in a Dataset's plan, except those of filters, which do no work."""
+    return [
+        operator.fn
+        for operator in operators_of(ds)
+        if getattr(operator, "fn", None) is not None and not _is_operator(operator, "Filter")
+    ]
+
+
+def observe_datasets(
+    on_created: Callable[[ray.data.Dataset], None],
+    on_started: Callable[[ray.data.Dataset], Callable[[], None]],
+) -> None:
+    """Patch Ray Data to report each new Dataset of this process, and each run. Call this at most once.
+
+    Args:
+        on_started: Is called before a Dataset runs. It returns a function, which is called on another thread
+            if all operators of that run complete.
+
+    Raises:
+        ConfigError: Ray has changed its private API. Nothing is observed.
+    """
+    with using_private_api("find out whether a batch of a stream has run"):
+        executor_class = import_module("ray.data._internal.execution.streaming_executor").StreamingExecutor
+        dataset: Any = ray.data.Dataset
+        initialize = dataset.__init__
+        execute = dataset._execute_dag
+        step = executor_class._scheduling_loop_step
+
+    @wraps(initialize)
+    def initialize_and_report(self: Any, *args: Any, **kwargs: Any) -> None:
+        initialize(self, *args, **kwargs)
+        on_created(self)
+
+    @wraps(execute)
+    def report_and_execute(self: Any, executor: Any, *args: Any, **kwargs: Any) -> Any:
+        executor.raftlog_on_completed = on_started(self)
+        return execute(self, executor, *args, **kwargs)
+
+    # Ray's public callback ``after_execution_succeeds`` would not do, because Ray also calls it for a run
+    # that was abandoned. A step returns False only when every operator has completed.
+    @wraps(step)
+    def step_and_report(self: Any, *args: Any, **kwargs: Any) -> Any:
+        has_work = step(self, *args, **kwargs)
+        if has_work is False and (on_completed := vars(self).pop("raftlog_on_completed", None)):
+            on_completed()
+        return has_work
+
+    dataset.__init__ = initialize_and_report
+    dataset._execute_dag = report_and_execute
+    executor_class._scheduling_loop_step = step_and_report
+
+
 def intercept_runs(
     prefix: str,
     is_selected: Callable[[Any, list[Any]], bool],

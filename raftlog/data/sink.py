@@ -33,6 +33,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, get_args
 
 import ray
@@ -65,7 +66,7 @@ from raftlog.data.run_settings import (
     materialize_exactly_once,
     materialized_watches,
 )
-from raftlog.data.source import TopicDatasource, offsets_of
+from raftlog.data.source import TopicDatasource, offsets_of, sources_of
 from raftlog.data.spans import Offsets
 from raftlog.data.typed import RecordPlace
 from raftlog.data.write_result import WriteResult
@@ -404,6 +405,21 @@ def check_group_position(log: Log, group: str, offsets: Offsets) -> None:
                 f"{position} of {name.topic}[{name.partition}], but these are records {records}; "
                 "read again from the group's committed offset"
             )
+
+
+def explicit_commit(commit: Commit | EllipsisType | None, ds: ray.data.Dataset) -> Commit | None:
+    """Return a write's ``commit``. Raise ConfigError if it was omitted for a group's rows."""
+    if commit is not ...:
+        return commit
+    groups = [*(source.group for source in sources_of(ds)), note_of(ds).group]
+    if (group := next(filter(None, groups), None)) is not None:
+        raise ConfigError(
+            f"the rows were read for group {group!r}, but the write has no commit=, so they could be written "
+            "again",
+            hint=f"to write each record once, pass commit=({group!r}, raftlog.offsets_of(dataset)). If a "
+            "later step commits the offsets, pass commit=None",
+        )
+    return None
 
 
 def check_commit(commit: Commit, ds: ray.data.Dataset) -> tuple[str, Offsets]:

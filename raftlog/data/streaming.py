@@ -2,8 +2,8 @@
 
 The only state of a stream is the committed offsets of its group. If the output of a batch was written with
 ``commit=(group, offsets_of(batch))``, the batch is committed exactly once. Otherwise the stream commits it
-when the loop requests the next batch, which gives at-least-once delivery to sinks that are not topics. If the
-loop exits, its last batch is not committed.
+when the loop requests the next batch, provided that it has run (``batch_use.py``). That gives at-least-once
+delivery to other sinks. If the loop exits, its last batch is not committed.
 
 Tables store their own offsets, which take precedence over the group's (see ``tables/writing.py``). A table's
 offsets are only checked when a batch is written to it. An idle stream whose group writes to tables therefore
@@ -27,8 +27,9 @@ import ray.data
 from raftlog.api.extension import ISOLATIONS, LOOKUP_TIMEOUT_S, client_of, connect, is_outage, no_deadline
 from raftlog.client.work.gate import is_deployed
 from raftlog.data.archive_spans import attach_archived_volumes
+from raftlog.data.batch_use import BatchUse
 from raftlog.data.group_tables import GroupProgress, OpenBatch, nearest_table_ahead, read_group_tables
-from raftlog.data.groups import commit_offsets
+from raftlog.data.groups import commit_offsets, committed_offsets
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
 from raftlog.data.read_note import note_of
@@ -103,6 +104,8 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         """
         self._returned: OpenBatch | None = None
         """The most recently returned batch, which is kept until the next call commits it."""
+        self._use: BatchUse | None = None
+        """Observes whether the program runs the most recently returned batch."""
         self._returned_at = -inf
 
         self._start = start
@@ -218,6 +221,7 @@ class DatasetStream(Iterator[ray.data.Dataset]):
         replace(note_of(ds), dead_letters=dead_letters).attach(ds)
         prepare_batch(ds)
         mark_as_batch(ds, source)
+        self._use = BatchUse(ds, source)
         return ds
 
     def _resolve_schema(self, unread: Sequence[Span]) -> TypedValues | None:
@@ -251,10 +255,22 @@ class DatasetStream(Iterator[ray.data.Dataset]):
 
         Raises:
             StaleOffsets: Another consumer or driver is committing offsets for this group.
+            ConfigError: The batch has neither run nor been committed.
         """
-        batch, self._returned = self._returned, None
+        batch = self._returned
         if batch is None:
             return
+        if (problem := self._find_unfinished_work(batch)) is not None:
+            if self._stopped.is_set():
+                return  # The group's next stream gets the batch again.
+            self._active_readers.discard(self)
+            raise ConfigError(
+                f"cannot commit the previous batch of group {self._group!r}, because {problem}",
+                hint="Ray Data is lazy, so run each Dataset, for example with materialize() or a write. If "
+                "the batch runs in another process, or you skip rows on purpose, call "
+                f"log.commit_offsets({self._group!r}, raftlog.offsets_of(batch)) when it is done",
+            )
+        self._returned = self._use = None
 
         # If the batch was written to tables, the stream continues at the one that is furthest behind.
         self._positions = positions = batch.close()
@@ -278,6 +294,22 @@ class DatasetStream(Iterator[ray.data.Dataset]):
             commit_offsets(self._log, self._group, self._tombstones.with_notes(moved, batch.offsets))
         if self._gate is not None:
             self._gate.note_committed()
+
+    def _find_unfinished_work(self, batch: OpenBatch) -> str | None:
+        """Return why the stream must not commit a batch, or None if it has run, is empty or is committed."""
+        offsets = batch.offsets
+        if batch.offsets_by_table or offsets == offsets.starts:
+            return None
+        assert self._use is not None, "every returned batch is observed"
+        if (problem := self._use.problem()) is None:
+            return None
+
+        self._check_topics()
+        committed = committed_offsets(self._log, self._group, list(offsets))
+        if all(committed.get(name, offsets.starts[name]) == end for name, end in offsets.items()):
+            return None
+        check_group_position(self._log, self._group, offsets)
+        return problem
 
     def _check_topics(self) -> None:
         """Raise UnknownTopic if a topic was recreated or restored while the stream was open.

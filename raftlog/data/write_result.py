@@ -12,12 +12,13 @@ from raftlog.record.types import TopicPartition
 class WriteResult:
     """Reports the ways in which a successful write may differ from what you expect.
 
-    In the usual case, all fields are empty or 0. A write to a topic sets only ``uncommitted_group``. Nested
-    columns are named by their paths, such as "address.zip__text".
+    In the usual case, all fields are empty or 0. Most can be set only if the write's ``accept`` names their
+    problem. A write to a topic sets only ``uncommitted_group``. Nested columns
+    are named by their paths, such as "address.zip__text".
     """
 
     uncommitted_group: str | None = None
-    """The consumer group for which the Dataset was read, if the write had no ``commit=``. After a crash, the
+    """The consumer group for which the Dataset was read, if the write had ``commit=None``. After a crash, the
     same rows may be written again.
     """
     sibling_values: Mapping[str, int] = field(default_factory=dict)

@@ -68,7 +68,9 @@ class TestWithoutRay:
         log.commit_offsets("streamers", {("streamed", 0): 1})
         options = {"schema": "json", "record_columns": [], "max_seconds": 0.001, "log": log}
         batches = raftlog.stream("streamed", group="streamers", **options)
-        assert columns(next(batches)) == ["amount", "old"]
+        first = next(batches)
+        assert columns(first) == ["amount", "old"]
+        first.materialize()
         send(log, "streamed", {"amount": 1})
         batch = next(batches)
         assert (columns(batch), batch.column("amount")) == (["amount"], [1])

@@ -380,7 +380,9 @@ def test_nan_survives_numpy_and_a_missing_commit_is_reported(log: raftlog.Log) -
     with log.producer() as producer:
         producer.send_batch("nans", values)
     ds = raftlog.read_topic("nans", group="nans", schema="json", record_columns=[], log=log)
-    result = raftlog.write_topic(ds.map_batches(lambda rows: rows), "nans-out", schema="json", log=log)
+    result = raftlog.write_topic(
+        ds.map_batches(lambda rows: rows), "nans-out", schema="json", commit=None, log=log
+    )
     assert result == raftlog.WriteResult(uncommitted_group="nans")
     with log.consumer("nans-out") as consumer:
         assert [each.value for each in consumer.records(until="end")] == values

@@ -68,10 +68,10 @@ def test_batches_and_what_is_derived_from_them_leave_nothing_in_ray(log: raftlog
 @pytest.mark.ray
 @pytest.mark.slow
 def test_a_run_that_fails_or_is_abandoned_releases_its_id(log: raftlog.Log, ray_data: None) -> None:
-    for batch in batches(log, "failing", 1):
-        with pytest.raises(Exception, match=r"UDF|by zero"):
-            batch.map(lambda row: 1 // 0).take_all()
-        assert batch.take(1) == [{"offset": 0}]
+    batch = next(batches(log, "failing", 1))
+    with pytest.raises(Exception, match=r"UDF|by zero"):
+        batch.map(lambda row: 1 // 0).take_all()
+    assert batch.take(1) == [{"offset": 0}]
     assert not stream_runs._ids.in_use
 
 

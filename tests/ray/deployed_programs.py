@@ -50,6 +50,7 @@ def load_model(is_missing):
 def sink(write, **settings):
     for batch in raftlog.stream(name, group=f"{name}-sink", **settings):
         write(raftlog.offsets_of(batch))
+        raftlog.connect().commit_offsets(f"{name}-sink", raftlog.offsets_of(batch))
 
 
 def late():

@@ -142,7 +142,7 @@ def test_idle_ray_workers_do_not_prevent_a_shutdown(ray_session: None, tmp_path:
         for batch in raftlog.stream("orders", group="copier", until="end", log=log):
             with pytest.raises(RayTaskError, match="is in use by 1 client "):
                 ray.get(shut_down_from_another_process.remote(), timeout=PATIENCE_S)
-            raftlog.write_topic(batch, "copies", value="value", log=log)
+            raftlog.write_topic(batch, "copies", value="value", commit=None, log=log)
         ray.get(produce.remote(), timeout=PATIENCE_S)
         raftlog.shutdown("idle")
     with raftlog.start("idle", data_dir=str(tmp_path / "second"), **options) as log:

@@ -1,8 +1,8 @@
-"""Adapts rows that come from JSON without a schema to a table, so that no field stops the write.
+"""Adapts rows that come from JSON without a schema to a table.
 
 The producers chose the names and types of such rows, not the program. A field whose name the table cannot
 have therefore gets an alias, and a value that does not fit its column goes to a sibling column (see
-``raftlog.schemas.siblings``).
+``raftlog.schemas.siblings``). ``inferred_types.py`` decides whether the table may get a new sibling.
 
 Rows that come straight from a topic were decoded with the table's types, so their values are already in the
 right columns. Rows that were transformed or materialized are converted here, by the same decoder.
@@ -32,7 +32,6 @@ from raftlog.schemas.table_rules import TableRules
 
 if TYPE_CHECKING:
     from raftlog.data.lineage import Origin
-    from raftlog.data.read_note import Columns
 
 logger = logging.getLogger("raftlog.data")
 
@@ -65,49 +64,27 @@ def adapt(
     return rows if converted is rows else _arranged_table(converted, present, rules, kept)
 
 
-def warn_of_extra_columns(name: str, added: pa.Schema, table: pa.Schema, read: Columns | None) -> None:
-    """Warn of each sibling or alias column that is being added to a table.
-
-    Args:
-        name: The table's name.
-        table: The table's schema before the change.
-        read: The columns of the Dataset as it was read. The stream has already warned of their siblings.
+def warn_of_aliases(name: str, added: pa.Schema, table: pa.Schema, origin: Origin) -> None:
+    """Warn of each alias among the columns that are being added to the table ``name``, which has the schema
+    ``table``. An alias replaces a field name that the table cannot have.
     """
-    # A sibling, such as ``price__text``, takes the values that do not fit a field's own column. An alias
-    # replaces a name that the table cannot have.
-    paths = [path for path in field_paths(pa.struct(added)) if is_generated(path[-1])]
-    if not paths or read is None or not read.is_inferred:
+    paths = [
+        path for path in field_paths(pa.struct(added)) if is_generated(path[-1]) and base_of(path[-1]) is None
+    ]
+    if not paths or origin.schema is None or not origin.is_inferred:
         return
 
     # Compare the ends of paths, because a table's columns are nested in the events of a change stream.
-    known = {path[start:] for path in field_paths(pa.struct(read.schema)) for start in range(len(path))}
+    known = {path[start:] for path in field_paths(pa.struct(origin.schema)) for start in range(len(path))}
     known.update(field_paths(pa.struct(table)))
     for path in paths:
         if path not in known:
-            _warn_of_extra_column(name, path)
-
-
-def _warn_of_extra_column(name: str, path: tuple[str, ...]) -> None:
-    """Warn that the table ``name`` gets an extra column at ``path``.
-
-    The column is either an *alias*, which replaces a field name that the table cannot have, or a *sibling*,
-    such as ``price__text``, which takes the values that do not fit its base column ``price``.
-    """
-    if (base := base_of(path[-1])) is None:
-        logger.warning(
-            "%s cannot have the name of a new field, which is empty or too similar to the name of "
-            "another column, so the field is stored in column %r",
-            name,
-            ".".join(path),
-        )
-    else:
-        logger.warning(
-            "some values do not fit column %r of %s, so they are stored in the new column %r. To choose "
-            "a column's type, pass a schema as create= when the table is created",
-            ".".join((*path[:-1], base)),
-            name,
-            ".".join(path),
-        )
+            logger.warning(
+                "%s cannot have the name of a new field, which is empty or too similar to the name of "
+                "another column, so the field is stored in column %r",
+                name,
+                ".".join(path),
+            )
 
 
 # -- names ---------------------------------------------------------------------------------------------------

@@ -7,7 +7,6 @@ A block with Debezium's placeholders is passed on whole, because only the driver
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -17,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.types as kinds
 
 from raftlog.data.tables.blocks import Block
-from raftlog.data.tables.debezium import changed_rows
+from raftlog.data.tables.debezium import changed_rows, event_columns, fields_of
 from raftlog.data.tables.fitting import fit
 from raftlog.data.tables.unchanged_values import ReadRows, has_placeholders, with_unchanged_values
 from raftlog.data.typed import RecordPlace
@@ -167,15 +166,33 @@ class Keyed:
         The rows are checked in advance, because a later tombstone may be alone in its block, with no other
         row to compare its key with.
         """
-        if self.is_debezium or self.delete != TOMBSTONE or len(self.key) > 1 or RECORD_KEY in self.key:
+        if self.is_debezium or self.delete != TOMBSTONE or RECORD_KEY in self.key:
             return 0
-        # Keys that cannot be compared are not counted. The write then fails when a tombstone arrives.
-        with suppress(KeyError, pa.ArrowInvalid, pa.ArrowNotImplementedError):
-            column = rows.column(self.key[0])
-            keys = rows.column(RECORD_KEY)
-            if not kinds.is_struct(keys.type):
-                return int(pc.sum(pc.not_equal(column, _cast_like(keys, column))).as_py() or 0)
-        return 0
+        if RECORD_KEY not in rows.column_names:
+            return 0
+
+        keys = rows.column(RECORD_KEY)
+        supplied = fields_of(keys)
+        if not kinds.is_struct(keys.type) and len(self.key) == 1:
+            supplied = {self.key[0]: keys}
+        # If the record's key cannot supply a key column at all, a tombstone fails the write when it arrives.
+        names = supplied.keys() & set(self.key) & set(rows.column_names)
+        return max((_count_differences(rows.column(name), supplied[name]) for name in names), default=0)
+
+    def count_missing_keys(self, rows: pa.Table) -> int:
+        """Return the number of changes whose record has no key. The rows must have the column ``_key``."""
+        is_missing = rows.column(RECORD_KEY).is_null()
+        # A record that changes no row, such as a heartbeat or a future dead letter, needs no key.
+        columns = (
+            event_columns(rows)
+            if self.is_debezium
+            else dict(zip(rows.column_names, rows.columns, strict=True))
+        )
+        for name in ("op",) if self.is_debezium else self.key:
+            if name not in columns:
+                return 0
+            is_missing = pc.and_(is_missing, columns[name].is_valid())
+        return int(pc.sum(is_missing).as_py() or 0)
 
     def stored(self, rows: pa.Table, added: Sequence[str]) -> pa.Table:
         """Drop the helper columns that the table does not store: the delete flag, and the columns in
@@ -347,6 +364,20 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray:
 
 def _cast_like(keys: pa.ChunkedArray, column: pa.ChunkedArray) -> pa.ChunkedArray:
     return (keys if kinds.is_binary(column.type) else _as_text(keys)).cast(column.type)
+
+
+def _count_differences(column: pa.ChunkedArray, keys: pa.ChunkedArray) -> int:
+    """Count the rows that have both a value and a record key, and in which the two differ."""
+    has_both = pc.and_(column.is_valid(), keys.is_valid())
+    column = column.filter(has_both)
+    if not len(column) or kinds.is_nested(column.type):  # A nested key column is rejected later.
+        return 0
+    try:
+        return int(pc.sum(pc.not_equal(column, _cast_like(keys.filter(has_both), column))).as_py())
+    except pa.ArrowInvalid:  # Some keys do not even have the column's type, such as "customer-7" for 7.
+        return len(column)
+    except pa.ArrowNotImplementedError:  # A tombstone's key cannot be converted either, and fails the write.
+        return 0
 
 
 def _fill_from_record_keys(

@@ -1,12 +1,10 @@
-"""Collects, in the tasks of a write to a table, what the write's result reports about its rows."""
+"""Collects, in the tasks of a write to a table, the problems of its rows."""
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import TYPE_CHECKING
 
 import pyarrow as pa
@@ -14,6 +12,7 @@ import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR
 from raftlog.data.tables.fitting import unstorable_parts
+from raftlog.data.tables.inferred_types import Path, numbers_for_strings
 from raftlog.data.write_result import WriteResult
 from raftlog.schemas.fields import is_list
 from raftlog.schemas.nested import find_faults, lengths_of_lists, name_of
@@ -21,8 +20,6 @@ from raftlog.schemas.siblings import base_of, field_paths
 
 if TYPE_CHECKING:
     from raftlog.data.lineage import Origin
-
-logger = logging.getLogger("raftlog.data")
 
 
 @dataclass(slots=True)
@@ -36,6 +33,17 @@ class Findings:
     unfit_records: int = 0
     unstored_columns: set[str] = field(default_factory=set)
     """The columns and nested fields that have values, but a type without any field that a table can store."""
+    missing_keys: int = 0
+    """The number of upserted rows whose records have no key."""
+    hides_keys: bool = False
+    """True if upserted rows lack the column with their records' keys, so that none could be counted."""
+    numbers_as_strings: set[Path] = field(default_factory=set)
+    """The string columns for which a transformation of inferred JSON has returned numbers."""
+
+    def note_numbers(self, rows: pa.Table, table: pa.Schema, origin: Origin) -> None:
+        """Look for numbers that are about to be converted to the table's strings."""
+        if origin.is_inferred and not origin.is_direct:
+            self.numbers_as_strings |= numbers_for_strings(rows, table)
 
     def note_unfit(self, given: pa.Table, origin: Origin) -> None:
         """Count the rows of one block whose records did not fit the schema of the read."""
@@ -76,6 +84,9 @@ class Findings:
         self.unmatched_keys += other.unmatched_keys
         self.unfit_records += other.unfit_records
         self.unstored_columns |= other.unstored_columns
+        self.missing_keys += other.missing_keys
+        self.hides_keys |= other.hides_keys
+        self.numbers_as_strings |= other.numbers_as_strings
 
     def result(self) -> WriteResult:
         """Return the part of the write's result that concerns its rows."""
@@ -93,23 +104,6 @@ def _check_is_absent(values: pa.Array) -> Iterator[tuple[pa.BooleanArray, str]]:
         yield values.is_valid(), "is present"
     else:
         yield pa.array(lengths_of_lists(values) > 0), "has items"
-
-
-def warn_of_unstored_columns(table: str, findings: Findings) -> None:
-    """Warn once of each column whose values a table does not get."""
-    for column in sorted(findings.unstored_columns):
-        _warn_of_unstored_column(table, column)
-
-
-@lru_cache(maxsize=1024)
-def _warn_of_unstored_column(table: str, column: str) -> None:
-    logger.warning(
-        "%s does not store column %r, because its values have no fields, like an empty Protobuf message. "
-        "Rows that differ only in this column become equal. To keep the difference, add a column in a "
-        "transformation: with is_valid() of this one, or with the length of a list",
-        table,
-        column,
-    )
 
 
 def _count_siblings(

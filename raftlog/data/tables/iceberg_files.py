@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
     from raftlog.api.extension import Log
     from raftlog.data.sink import Commit
+    from raftlog.data.tables.accepting import Risk
     from raftlog.data.tables.changes import Changes, Keyed
     from raftlog.data.tables.creation import Creation
     from raftlog.data.write_result import WriteResult
@@ -104,10 +105,11 @@ def write_iceberg(
     creation: Creation | None,
     keyed: Keyed | None,
     keep_history_s: float | None,
+    accepted: frozenset[Risk],
     commit: Commit | None,
     log: Log | None,
     options: dict[str, Any],
 ) -> WriteResult:
     """Write a Dataset to an Iceberg table. See :func:`raftlog.write_iceberg`."""
     table = IcebergTable(name, catalog, branch=branch, creation=creation, keep_history_s=keep_history_s)
-    return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options), commit, log)
+    return write_table(ds, TasksTarget(table, _files_of, creation, keyed, options, accepted), commit, log)

@@ -2,16 +2,14 @@
 
 For most types, Debezium sends a placeholder for such a value (see ``unchanged_values.py``). For vectors,
 geometries and many kinds of arrays, it fails to build the placeholder and sends null. That null cannot be
-told from a real one, so it is stored and reported. With ``REPLICA IDENTITY FULL``, events have all values,
-and also have the old row in ``before``.
+told from a real one, so the write raises an error unless the program accepts it. With
+``REPLICA IDENTITY FULL``, events have all values, and also have the old row in ``before``.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
-from collections.abc import Iterable, Mapping
-from functools import lru_cache
+from collections.abc import Mapping
 from typing import Any, Final
 
 import pyarrow as pa
@@ -20,8 +18,6 @@ import pyarrow.compute as pc
 from raftlog.data.tables.debezium import event_columns, fields_of
 from raftlog.schemas.fields import is_list
 from raftlog.schemas.siblings import base_of
-
-logger = logging.getLogger("raftlog.data")
 
 _ITEMS_WITH_PLACEHOLDER: Final = frozenset(
     {
@@ -107,20 +103,3 @@ def _members(struct: Any) -> list[dict[str, Any]]:
     if not isinstance(fields, list):
         return []
     return [field for field in fields if isinstance(field, dict) and "field" in field]
-
-
-def warn_of_possibly_erased(table: str, columns: Iterable[str]) -> None:
-    """Warn once of each of these columns."""
-    for column in columns:
-        _warn_once(table, column)
-
-
-@lru_cache(maxsize=1024)
-def _warn_once(table: str, column: str) -> None:
-    logger.warning(
-        "a Debezium update has set column %r of %s to null, which may have erased its value. For this type, "
-        "Debezium also sends null if a large value is unchanged. Run ALTER TABLE … REPLICA IDENTITY FULL in "
-        "PostgreSQL, and send the affected rows again, for example with an incremental snapshot",
-        column,
-        table,
-    )

@@ -13,11 +13,12 @@ import pyarrow.parquet
 from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
-from raftlog.data.read_note import note_of
 from raftlog.data.run_settings import run_exactly_once
-from raftlog.data.tables.adapting import adapt, warn_of_extra_columns
-from raftlog.data.tables.findings import Findings, warn_of_unstored_columns
+from raftlog.data.tables.accepting import Risk, check_findings
+from raftlog.data.tables.adapting import adapt, warn_of_aliases
+from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import extended, fit, with_columns
+from raftlog.data.tables.inferred_types import InferredTypes
 from raftlog.data.tables.parquet import ParquetFolder, Written, file_prefix
 from raftlog.data.tables.running import schema_for, tables_of
 from raftlog.data.tables.writing import write_table
@@ -73,7 +74,9 @@ class FilesOfTasks(Datasink[tuple[dict[str, pa.Schema], Findings]]):
             # Give the rows the names and types that the folder's files have. ``findings`` counts the records
             # that did not fit the schema, and the values that went to an extra (sibling) column because of
             # their type.
-            rows = adapt(self._origin.for_table(block, self._columns), self._columns, RULES, self._origin)
+            rows = self._origin.for_table(block, self._columns)
+            findings.note_numbers(rows, self._columns, self._origin)
+            rows = adapt(rows, self._columns, RULES, self._origin)
             findings.note_unfit(block, self._origin)
             findings.note_siblings(block, rows, self._origin)
             findings.note_unstored(rows, self._origin)
@@ -112,10 +115,16 @@ class ParquetTarget:
         pipeline: The name of the consumer group that the rows were read for.
         first: The initial schema, which is used if the folder has no files yet.
         options: Options for ``Dataset.write_datasink``.
+        accepted: The problems that do not stop the write.
     """
 
     def __init__(
-        self, folder: ParquetFolder, pipeline: str | None, first: pa.Schema, options: dict[str, Any]
+        self,
+        folder: ParquetFolder,
+        pipeline: str | None,
+        first: pa.Schema,
+        options: dict[str, Any],
+        accepted: frozenset[Risk],
     ) -> None:
         self._initial_schema = first
         self._folder = folder
@@ -123,6 +132,7 @@ class ParquetTarget:
         self._options = options
         self.result = WriteResult()
         self.upserts = False
+        self.accepted = accepted
 
     def __str__(self) -> str:
         return str(self._folder)
@@ -140,6 +150,8 @@ class ParquetTarget:
             pa.schema([]), self._folder.columns(self._pipeline) or self._initial_schema
         )
         origin = prepare_for_table(ds, columns or None, RULES)
+        types = InferredTypes(str(self), self._initial_schema, "siblings" in self.accepted)
+        types.check_read(ds, origin, before)
         prefix = file_prefix(step)
 
         while True:
@@ -156,8 +168,10 @@ class ParquetTarget:
             if all(set(extended(schema, columns)) == set(columns) for schema in schemas):
                 break
 
-        warn_of_extra_columns(str(self), columns, before, note_of(ds).columns)
-        warn_of_unstored_columns(str(self), sink.findings)
+        types.check_new_columns(ds, origin, columns, before)
+        types.check_strings(sorted(sink.findings.numbers_as_strings))
+        check_findings(str(self), sink.findings, self.accepted)
+        warn_of_aliases(str(self), columns, before, origin)
         # The folder itself rejects no rows, but records may have failed to decode with the folder's types.
         dead_letter_table_rejects(ds, {})
         self.result = sink.findings.result()
@@ -172,6 +186,7 @@ def write_parquet(
     folder: str,
     *,
     create: pa.Schema | None = None,
+    accepted: frozenset[Risk] = frozenset(),
     commit: Commit | None = None,
     log: Log | None = None,
     **options: Any,
@@ -188,5 +203,8 @@ def write_parquet(
         )
     pipeline = None if commit is None else commit[0]
     return write_table(
-        ds, ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options), commit, log
+        ds,
+        ParquetTarget(ParquetFolder(folder), pipeline, create or pa.schema([]), options, accepted),
+        commit,
+        log,
     )

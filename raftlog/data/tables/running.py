@@ -16,15 +16,17 @@ from ray.data.datasource import Datasink
 
 from raftlog.data.origin import Origin, dead_letter_table_rejects, prepare_for_table
 from raftlog.data.ray_internals import operators_of
-from raftlog.data.read_note import note_of
 from raftlog.data.run_settings import run_exactly_once
-from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_extra_columns
+from raftlog.data.tables.accepting import Risk, check_findings
+from raftlog.data.tables.adapting import adapt, adds_field_to_map, warn_of_aliases
 from raftlog.data.tables.blocks import Block
 from raftlog.data.tables.changes import RECORD_KEY, Changes, Keyed
 from raftlog.data.tables.creation import Creation, check_decimals
-from raftlog.data.tables.findings import Findings, warn_of_unstored_columns
+from raftlog.data.tables.findings import Findings
 from raftlog.data.tables.fitting import fit, lacking, required_column_error, with_columns
-from raftlog.data.tables.nulled_values import count_possibly_erased, warn_of_possibly_erased
+from raftlog.data.tables.inferred_types import InferredTypes
+from raftlog.data.tables.nulled_values import count_possibly_erased
+from raftlog.data.tables.record_keys import count_records_without_keys, has_several_partitions
 from raftlog.data.tables.rejecting import without_bad_partitions, without_far_dates, without_unfit_rows
 from raftlog.data.tables.writing import Unmade
 from raftlog.data.typed import RecordPlace, plain_column
@@ -166,10 +168,15 @@ class _Sink(Datasink[_Result]):
         block = replace(block, rows=rows)
         if self._keyed is not None:
             findings.unmatched_keys += self._keyed.count_unmatched_keys(rows)
+            if RECORD_KEY in rows.column_names:
+                findings.missing_keys += self._keyed.count_missing_keys(rows)
+            else:
+                findings.hides_keys = True
             block = self._keyed.split(block, added, self._columns)
         if not len(block.deletes):
             return block
 
+        findings.note_numbers(block.rows, self._columns, self._origin)
         block = replace(block, rows=self._adapt(block.rows))
         for column in self._columns:
             if not column.nullable:
@@ -289,6 +296,7 @@ class TasksTarget(Generic[W]):
         creation: How to create the table.
         keyed: How rows upsert and delete by key, or None to append them.
         options: Options for ``Dataset.write_datasink``.
+        accepted: The problems that do not stop the write.
     """
 
     def __init__(
@@ -298,6 +306,7 @@ class TasksTarget(Generic[W]):
         creation: Creation | None,
         keyed: Keyed | None,
         options: dict[str, Any],
+        accepted: frozenset[Risk],
     ) -> None:
         self._table = table
         self._files_of = files_of
@@ -305,6 +314,11 @@ class TasksTarget(Generic[W]):
         self._keyed = keyed
         self.upserts = keyed is not None
         self._options = options
+        self.accepted = accepted
+        declared = None if creation is None else creation.schema or pa.schema([])
+        self._types = InferredTypes(
+            str(table), declared, "siblings" in accepted, is_debezium=keyed is not None and keyed.is_debezium
+        )
         self.result = WriteResult()
 
     def __str__(self) -> str:
@@ -335,18 +349,32 @@ class TasksTarget(Generic[W]):
                 continue
 
             rules = replace(self._table.rules, taken_names=(files or self._creation).partition_names)
-            sink = _Sink(files, self._keyed, self._prepare(ds, files), rules)
+            present = pa.schema([]) if files is None else files.columns
+            origin = self._prepare(ds, files)
+            self._types.check_read(ds, origin, present)
+            sink = _Sink(files, self._keyed, origin, rules)
             if not (missing := sink.predicted_missing_columns()):
                 run = partial(ds.write_datasink, sink, **self._options)
                 run_exactly_once(ds, run, sink.has_output, in_order=self._keyed is not None)
                 if not (missing := sink.result.lacking):
+                    self._check(ds, step, sink.result.findings)
                     return self._finish(ds, files, sink.result)
 
             new = schema_for(missing)
-            present = pa.schema([]) if files is None else files.columns
+            self._types.check_new_columns(ds, origin, new, present)
             self._check_maps(new, present)
             self._add(new, added_schemas)
-            warn_of_extra_columns(str(self), new, present, note_of(ds).columns)
+            warn_of_aliases(str(self), new, present, origin)
+
+    def _check(self, ds: ray.data.Dataset, step: Step | None, findings: Findings) -> None:
+        """Raise InvalidRecord if the rows have a problem that the program has not accepted."""
+        # Within one partition, records keep their order without keys.
+        if "missing-keys" in self.accepted or not has_several_partitions(ds, step):
+            findings.missing_keys = 0
+        elif findings.hides_keys:
+            findings.missing_keys = count_records_without_keys(ds)
+        self._types.check_strings(sorted(findings.numbers_as_strings))
+        check_findings(str(self), findings, self.accepted)
 
     def _finish(self, ds: ray.data.Dataset, files: Files[W] | None, result: _Result) -> W | Unmade:
         """Turn the results of the tasks into what is committed, and write the dead letters of the table."""
@@ -368,16 +396,6 @@ class TasksTarget(Generic[W]):
         # ``long_history`` says that the table has so many versions that writes are slow. It was set when the
         # table's offsets were read, and the tasks do not know it, so it is carried over.
         self.result = replace(result.findings.result(), long_history=self.result.long_history)
-        warn_of_unstored_columns(str(self), result.findings)
-        warn_of_possibly_erased(str(self), self.result.possibly_erased)
-        if self._keyed is not None and self.result.unmatched_keys:
-            logger.warning(
-                "the record keys differ from column %r, so tombstones would not delete the right rows. "
-                "Read keys with key_schema=, write with key=%r, or pass delete=None if there are no "
-                "tombstones",
-                self._keyed.key[0],
-                RECORD_KEY,
-            )
         return written
 
     def _prepare(self, ds: ray.data.Dataset, files: Files[W] | None) -> Origin:
@@ -389,7 +407,10 @@ class TasksTarget(Generic[W]):
         if keyed is None:
             return prepare_for_table(ds, columns, self._table.rules, may_reject=True)
         # A transformation of Debezium events gets no extra columns, because it does not have to keep any.
-        needed = () if keyed.is_debezium and len(operators_of(ds)) > 1 else keyed.record_columns
+        is_direct = len(operators_of(ds)) == 1
+        needed = () if keyed.is_debezium and not is_direct else keyed.record_columns
+        if is_direct:
+            needed = needed or ("key",)  # The tasks then find the records without keys.
         return prepare_for_table(
             ds, keyed.as_read(columns or pa.schema([])), self._table.rules, needed, may_reject=True
         )

@@ -22,7 +22,6 @@ import logging
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from raftlog.api.extension import (
@@ -66,6 +65,7 @@ if TYPE_CHECKING:
 
     from raftlog.api.extension import Log
     from raftlog.data.sink import Commit
+    from raftlog.data.tables.accepting import Risk
 
 logger = logging.getLogger("raftlog.data")
 
@@ -90,6 +90,7 @@ class Target(Protocol[W]):
     result: WriteResult
     """What :meth:`write` has found in the rows."""
     upserts: bool
+    accepted: frozenset[Risk]
 
     def positions(self, step: Step) -> Positions:
         """Return the offsets up to which the table already contains a consumer group's input. ``step``
@@ -119,7 +120,8 @@ def write_table(
 
     Raises:
         StaleOffsets: The Dataset does not start at the table's offsets. Nothing was written.
-        OffsetOutOfRange: The topic no longer has the records that the table needs next.
+        OffsetOutOfRange: The topic no longer has the records or tombstones that the table needs next.
+        ConfigError: The table is new, and would lack records that the group has passed.
         Also the errors of :meth:`Target.append` and of the Dataset.
     """
     sources = sources_of(ds)
@@ -127,9 +129,7 @@ def write_table(
     with _restoring_sources(sources):
         if commit is None:
             target.append(target.write(ds, None), None)
-            if (group := note_of(ds).group) is not None:
-                _warn_of_missing_commit(str(target), group)
-            result = replace(target.result, uncommitted_group=group)
+            result = replace(target.result, uncommitted_group=note_of(ds).group)
         else:
             log = log or connect.connect()
             group, offsets = check_commit(commit, ds)
@@ -147,17 +147,6 @@ def write_table(
     # The result also counts the unfit records that a stream has left out of this batch as dead letters. They
     # never reached the table, so the warning above omits them.
     return replace(result, unfit_records=count + note_of(ds).dead_letters)
-
-
-@lru_cache(maxsize=1024)
-def _warn_of_missing_commit(table: str, group: str) -> None:
-    logger.warning(
-        "the rows were read for group %r, but are written to %s without commit=, so a crash can repeat them. "
-        "To write each record once, pass commit=(%r, raftlog.offsets_of(dataset))",
-        group,
-        table,
-        group,
-    )
 
 
 @contextlib.contextmanager
@@ -287,9 +276,9 @@ class _Write:
 
         # Where the table has no offset, it starts where the group's metadata says that its first write
         # started. If neither is known for any partition, it follows the other tables.
-        self._required_starts = (
-            self._first_write_offsets() | self._table_offsets
-        ) or self._starts_from_siblings()
+        known_starts = self._first_write_offsets() | self._table_offsets
+        self._is_new_table = not known_starts
+        self._required_starts = known_starts or self._starts_from_siblings()
         """For each partition, the offset of the next record that the table needs. Partitions for which it is
         unknown are omitted.
         """
@@ -333,6 +322,7 @@ class _Write:
         dataset_offsets = self._dataset_offsets
         required_starts = self._required_starts
         self._warn_of_ignored_reset()
+        self._check_late_start()
         # ``_stream_batches`` is not empty if the Dataset is a stream's micro-batch. The table may be past
         # that batch already.
         if self._stream_batches and self._has_nothing_for_table():
@@ -343,7 +333,6 @@ class _Write:
         step = self._step_of(offsets)
         self._check_starts_at_table_offsets(step)
 
-        self._report_late_start()
         # Where the write skips deleted records, or replaces offsets that a restore has invalidated, the table
         # still stores the old offsets. The commit compares the starts with those, so it must expect them.
         step = replace(step, starts={**step.starts, **self._offsets_before_skip, **self._abandoned_offsets})
@@ -394,13 +383,16 @@ class _Write:
         """Run the Dataset, and commit its rows to the table together with their offsets."""
         given = self._dataset_offsets
         missed = self._tombstones.before_read(offsets, resumed=self._table_offsets)
+        self._check_missed_tombstones(missed)
         written = self._target.write(ds, step)
-        self._report_missed_tombstones(missed + self._tombstones.after_read())
+        missed += self._tombstones.after_read()
+        self._check_missed_tombstones(missed)
+        self._report_missed_tombstones(missed)
 
         # Store any warnings about the written rows before committing the rows to the table. If the
         # process crashed right after the commit, the rows would not be processed again, and unstored
         # warnings would be lost.
-        self._findings = store_findings(self._log, self._group, self._target.result)
+        self._findings = store_findings(self._log, self._group, self._result_for_health())
         if self._stream_batches and given.starts.keys() - self._group_progress.keys():
             # Commit the start offsets first. Otherwise, after a crash, the next run might resolve
             # "latest" to a later offset.
@@ -413,6 +405,11 @@ class _Write:
         # these offsets without missing anything.
         if written == Unmade(has_rows=False):
             self._required_starts = dict(offsets)
+
+    def _result_for_health(self) -> WriteResult:
+        """Return the write's result without the accepted findings that may recur in every batch."""
+        result = replace(self._target.result, unmatched_keys=0, possibly_erased={})
+        return replace(result, sibling_values={}) if "siblings" in self._target.accepted else result
 
     # -- where to begin --------------------------------------------------------------------------------------
 
@@ -607,28 +604,36 @@ class _Write:
                 self._target,
             )
 
-    def _report_late_start(self) -> None:
-        """Report the records that a new table lacks: those that the topic still has before the table's start,
+    def _check_late_start(self) -> None:
+        """Note the records that a new table lacks: those that the topic still has before the table's start,
         and those that the group has written to other tables.
+
+        Raises:
+            ConfigError: The program has neither chosen that start nor accepted it.
         """
-        starts = self._dataset_offsets.starts
-        # Only a new table has no required starts, and it lacks nothing if it starts at offset 0.
-        if self._required_starts or not any(starts.values()):
+        starts = self._dataset_offsets.starts | self._required_starts
+        if not self._is_new_table or not any(starts.values()):
             return
 
         firsts = self._log_starts(starts)
+        passed = 0
         for name, start in starts.items():
-            tables = self._group_progress.get(name, GroupProgress(start)).tables
-            origin = min([firsts.get(name, start), *(extent.origin for extent in tables.values())])
-            if origin < start:
-                self.skipped[name] = range(origin, start)
-        if self.skipped:
-            logger.warning(
-                "%s starts after the beginning of its topic, without the %d earlier records. To include "
-                "them, recreate the table, and read from the earliest offsets with another group than %r",
-                self._target,
-                sum(map(len, self.skipped.values())),
-                self._group,
+            progress = self._group_progress.get(name)
+            origins = [] if progress is None else [extent.origin for extent in progress.tables.values()]
+            first = min([firsts.get(name, start), *origins])
+            if first < start:
+                self.skipped[name] = range(first, start)
+            # The program has chosen the start if the group has no offset, if a reset has moved it away from
+            # its tables, or if its other tables began there too.
+            if self._starts_at_group_offsets and progress is not None and not progress.had_tables:
+                passed += max(start - min(origins, default=first), 0)
+
+        if passed and "late-start" not in self._target.accepted:
+            raise ConfigError(
+                f"cannot start writing to {self._target}: it would lack up to {passed} earlier records, "
+                f"which group {self._group!r} has passed",
+                hint="to include them, write to this table with a new group. If it needs only later records, "
+                "as with one table for each day, pass accept='late-start'",
             )
 
     def _log_starts(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:
@@ -639,15 +644,21 @@ class _Write:
         )
         return offsets_of_spans(spans).starts
 
+    def _check_missed_tombstones(self, found: Sequence[MissedTombstones]) -> None:
+        if not found or "missed-tombstones" in self._target.accepted:
+            return
+        missed = min(found, key=lambda each: each.place)
+        raise OffsetOutOfRange(
+            f"{missed}, so deleted rows would stay in {self._target}",
+            topic=missed.place.topic,
+            partition=missed.place.partition,
+            hint="load the topic into a new table with a new group, or pass accept='missed-tombstones' to "
+            "keep those rows. To prevent this, raise the topic's delete_retention_ms",
+        )
+
     def _report_missed_tombstones(self, found: Sequence[MissedTombstones]) -> None:
         ranges: dict[TopicPartition, range] = {}
         for missed in found:
-            logger.warning(
-                "%s, so deleted rows may stay in %s. To remove them, drop the table and run the pipeline "
-                "again. To prevent this, raise the topic's delete_retention_ms",
-                missed,
-                self._target,
-            )
             earlier = ranges.get(missed.place, missed.offsets)
             ranges[missed.place] = range(earlier.start, missed.offsets.stop)
         self._target.result = replace(self._target.result, missed_tombstones=ranges)

@@ -16,7 +16,7 @@ from ray.data import DataContext
 from ray.data.block import BlockAccessor
 
 import raftlog
-from raftlog.data import block_watch
+from raftlog.data import batch_use, block_watch
 from raftlog.data.read_note import ReadNote
 from raftlog.data.source import TopicDatasource
 from tests.data.tables.lake_kit import Lake
@@ -34,6 +34,7 @@ class LocalDataset:
         self._blocks = blocks
         self.context = (context or DataContext.get_current()).copy()
         self._logical_plan = SimpleNamespace(dag=SimpleNamespace(**{"input_dependencies": []} | operator))
+        batch_use.note_created(self)
 
     @classmethod
     def of(cls, *blocks: pa.Table) -> LocalDataset:
@@ -60,19 +61,21 @@ class LocalDataset:
     def _run(self) -> list[pa.Table]:
         """Return the blocks. If another test has started Ray, also show them to the watch, as tasks do."""
         watch = self.context.get_config(block_watch.WATCH_KEY)
-        if watch is None or not ray.is_initialized():
-            return self._blocks()
-        return list(block_watch._recorded(self._blocks(), f"{watch}:{uuid4().hex}"))
+        blocks = self._blocks()
+        if watch is not None and ray.is_initialized():
+            blocks = list(block_watch._recorded(blocks, f"{watch}:{uuid4().hex}"))
+        batch_use.note_started(self)()
+        return blocks
 
     def materialize(self) -> LocalDataset:
         blocks = self._run()
         return LocalDataset(lambda: blocks, self.context)
 
     def count(self) -> int:
-        return sum(map(len, self._blocks()))
+        return sum(map(len, self._run()))
 
     def column(self, name: str) -> list[Any]:
-        return [each for rows in self._blocks() for each in rows[name].to_pylist()]
+        return [each for rows in self._run() for each in rows[name].to_pylist()]
 
     def write_datasink(self, sink: Any) -> None:
         returned = [sink.write([rows], SimpleNamespace(task_idx=0, kwargs={})) for rows in self._run()]

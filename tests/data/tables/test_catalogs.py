@@ -78,5 +78,5 @@ def test_pipeline_writes_through_the_catalog(log: raftlog.Log, catalog: Catalog)
     assert rows() == [(1, None, None), (2, None, None), (3, 10, None)]
     expire(catalog.load_table("shop.orders"))
     send(log, name, (1, None), (2, {"id": 2, "price": 10.5}))
-    run(key="id", branch="audit")
+    run(key="id", branch="audit", accept="siblings")
     assert (rows("audit"), len(rows())) == ([(2, None, 10.5), (3, 10, None)], 3)

@@ -11,7 +11,6 @@ import pyarrow as pa
 import pytest
 
 from raftlog import WriteResult
-from raftlog.data.tables import nulled_values
 from raftlog.data.tables.unchanged_values import PLACEHOLDER, has_placeholders
 from raftlog.errors import InvalidRecord
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
@@ -126,7 +125,7 @@ def test_nan_and_infinity_are_doubles(feed: Feed) -> None:
 def test_changed_column_types_do_not_block_events(feed: Feed) -> None:
     for number, value in enumerate([10, "new", 10.5]):
         schema = {"fields": [{"field": "x", "default": value}]}
-        feed.step({"schema": schema, "payload": event("c", id=number, x=value)}, **CHANGES)
+        feed.step({"schema": schema, "payload": event("c", id=number, x=value)}, **CHANGES, accept="siblings")
     assert feed.lake.table().column_names == ["id", "x", "x__text", "x__double"]
     assert feed.lake.rows("id", "x", "x__text", "x__double") == [
         (0, 10, None, None),
@@ -189,19 +188,19 @@ def test_delete_with_an_odd_record_key_is_a_dead_letter(feed: Feed, letters: lis
 
 @pytest.mark.slow
 @kinds("iceberg", "delta")
-def test_null_that_may_be_an_unchanged_value_is_reported(
-    feed: Feed, caplog: pytest.LogCaptureFixture
-) -> None:
-    nulled_values._warn_once.cache_clear()
+def test_null_that_may_be_an_unchanged_value_is_reported(feed: Feed) -> None:
     values = {"vector": [0.5], "flags": [True], "shape": {"wkb": "AA=="}, "price": {"scale": 1}, "name": "a"}
     nulls = dict.fromkeys(values)
     assert feed.step(event("c", id=1, **values), event("c", id=2, **nulls), **CHANGES) == WriteResult()
     full = event("u", id=2, **nulls) | {"before": {"id": 2, **nulls}}
     assert feed.step(event("u", id=1, **values), full, **CHANGES) == WriteResult()
-    assert "REPLICA IDENTITY" not in caplog.text
-    result = feed.step(event("u", id=1, **nulls), event("u", id=2, **nulls | {"flags": []}), **CHANGES)
+    result = feed.step(
+        event("u", id=1, **nulls),
+        event("u", id=2, **nulls | {"flags": []}),
+        **CHANGES,
+        accept="debezium-nulls",
+    )
     assert result.possibly_erased == {"vector": 2, "flags": 1, "shape": 2}
-    assert caplog.text.count("REPLICA IDENTITY FULL") == 3
 
 
 @kinds("delta")
@@ -213,5 +212,7 @@ def test_embedded_schema_shows_which_arrays_have_real_nulls(feed: Feed) -> None:
     columns = [{"field": name, "type": "array", "items": each} for name, each in items.items()]
     schema = {"type": "struct", "fields": [{"field": "after", "type": "struct", "fields": columns}]}
     events = [event("c", id=1, counts=[1], times=[1]), event("u", id=1, counts=None, times=None)]
-    result = feed.step(*({"schema": schema, "payload": each} for each in events), **CHANGES)
+    result = feed.step(
+        *({"schema": schema, "payload": each} for each in events), **CHANGES, accept="debezium-nulls"
+    )
     assert result.possibly_erased == {"times": 1}

@@ -121,7 +121,9 @@ def test_integer_field_accepts_fractions_later(log: raftlog.Log, tmp_path: Path,
             topic, group=topic, schema="json", record_columns=[], until="end", log=log
         ):
             rows = batch.map_batches(lambda same: same, batch_format="pyarrow") if number else batch
-            lake.write(rows, commit=(topic, raftlog.offsets_of(batch)), log=log, **creation)
+            lake.write(
+                rows, accept="siblings", commit=(topic, raftlog.offsets_of(batch)), log=log, **creation
+            )
     assert lake.table().schema.field("id").type == pa.int64()
     assert lake.rows("id", "price", "price__double", "tax", "_error") == [
         (0, 10, None, {"a": 1, "b": None, "b__double": None}, None),

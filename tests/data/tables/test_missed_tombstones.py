@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 from functools import partial
 from types import SimpleNamespace
 
@@ -16,7 +15,7 @@ from raftlog.broker.requests import fetch_response
 from raftlog.data import sink, source
 from raftlog.errors import OffsetOutOfRange
 from raftlog.net.rpc import FetchedPartition, RemovedTombstones
-from tests.client.tombstone_kit import warnings_in
+from tests.data.tables.lake_kit import Lake
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
 
 CONFIG = {
@@ -57,9 +56,9 @@ def delete_and_expire(feed: Feed, key: str) -> None:
 def write_batch(feed: Feed, **reading) -> raftlog.WriteResult:
     """Start the pipeline, and let it end after one batch."""
     batch = next(
-        raftlog.stream(feed.name, group=feed.name, schema="json", until="end", log=feed.log, **reading)
+        raftlog.stream(feed.name, group=feed.group, schema="json", until="end", log=feed.log, **reading)
     )
-    commit = feed.name, raftlog.offsets_of(batch)
+    commit = feed.group, raftlog.offsets_of(batch)
     return feed.lake.write(batch, create=True, key="id", commit=commit, log=feed.log)
 
 
@@ -80,7 +79,12 @@ def test_a_table_checks_again_after_its_rows_were_read(feed: Feed, announce) -> 
     feed.send = partial(feed.send, key=b"k")
     assert not feed.step({"id": 1}).missed_tombstones
     announce(0, 3)
-    result = feed.step({"id": 2}, {"id": 3}, through=remove_tombstones_meanwhile)
+    with pytest.raises(OffsetOutOfRange, match="deleted rows would stay"):
+        feed.step({"id": 2}, {"id": 3}, through=remove_tombstones_meanwhile)
+    assert feed.lake.rows("id") == [(1,)]
+
+    feed._stream = None
+    result = feed.step(accept="missed-tombstones")
     assert result.missed_tombstones == {TopicPartition(feed.name, 0): range(1, 2)}
     assert len(reported(feed)) == 1
     assert not feed.step({"id": 4}).missed_tombstones
@@ -88,21 +92,22 @@ def test_a_table_checks_again_after_its_rows_were_read(feed: Feed, announce) -> 
 
 @pytest.mark.slow
 @kinds("delta")
-def test_a_table_reports_missed_tombstones_and_the_advice_removes_the_row(feed: Feed, caplog) -> None:
+def test_a_table_stops_at_missed_tombstones_and_the_advice_removes_the_row(feed: Feed, tmp_path) -> None:
     feed.log.alter_topic(feed.name, CONFIG)
     put(feed, "gone", "kept")
     write_batch(feed)
     delete_and_expire(feed, "gone")
-    assert write_batch(feed).missed_tombstones == {TopicPartition(feed.name, 0): range(2, 3)}
-    assert len(reported(feed)) == len(warnings_in(caplog)) == 1
-    assert ("gone",) in feed.lake.rows("id")
+    for _ in range(2):
+        with pytest.raises(OffsetOutOfRange, match="a new table with a new group"):
+            write_batch(feed)
+    assert feed.lake.rows("id") == [("gone",), ("kept",)]
 
-    shutil.rmtree(feed.lake.name)
+    feed.lake = Lake("delta", tmp_path, "reloaded")
+    feed.group += "-reloaded"
     for _ in range(3):  # the new table restarts twice during its first read
         assert not write_batch(feed, max_rows=1).missed_tombstones
     feed.run(key="id", reading={"record_columns": None})
     assert feed.lake.rows("id") == [("filler",), ("kept",)]
-    assert len(warnings_in(caplog)) == 1
 
 
 @kinds("parquet")
@@ -111,7 +116,7 @@ def test_a_stream_raises_but_not_when_it_restarts_during_its_first_read(
 ) -> None:
     def read_two_batches() -> None:
         batches = raftlog.stream(feed.name, group=feed.name, max_rows=1, log=feed.log)
-        next(batches)
+        next(batches).materialize()
         next(batches)  # commits the first batch
         batches.stop()
 

@@ -1,7 +1,7 @@
 """Tests writing irregular JSON to tables without a schema.
 
-A row is still written if one of its fields has an unexpected type or an unusable name. A record that cannot
-be written at all goes to the dead-letter topic, if there is one, and the pipeline continues.
+A row is still written if a field has an unusable name, or with ``accept="siblings"`` an unexpected type. A
+record that cannot be written at all goes to the dead-letter topic, if there is one.
 """
 
 from __future__ import annotations
@@ -42,32 +42,32 @@ def stored(feed: Feed) -> list[Any]:
 @pytest.mark.quick_cases("materialize-parquet")
 @kinds("iceberg", "delta", "parquet")
 @pytest.mark.parametrize("through", [None, transformed, LocalDataset.materialize])
-def test_values_of_another_type_go_to_sibling_columns(
-    feed: Feed, through: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_values_of_another_type_go_to_sibling_columns(feed: Feed, through: Any) -> None:
     feed.step({"id": 1, "price": 10, "to": {"zip": 53111}}, through=through)
     later = [{"id": 2, "price": 10.5, "to": {"zip": "LS1"}}, {"id": 3, "price": 11, "to": {"zip": 7}}]
-    feed.step(*later, through=through)
+    feed.step(*later, through=through, accept="siblings")
     assert feed.lake.table().schema.field("price").type == pa.int64()
     assert stored(feed) == [
         {"id": 1, "price": 10, "to": {"zip": 53111}},
         {"id": 2, "price__double": 10.5, "to": {"zip__text": "LS1"}},
         later[1],
     ]
-    assert [caplog.text.count(name) for name in ("'price__double'", "'to.zip__text'")] == [1, 1]
 
 
 @pytest.mark.slow
 @kinds("iceberg")
-def test_transformed_rows_keep_nan_and_widen_columns(feed: Feed, caplog: pytest.LogCaptureFixture) -> None:
+def test_transformed_rows_keep_nan_and_widen_columns(feed: Feed) -> None:
     table = pa.schema({"id": pa.int64(), "n": pa.int32(), "x": pa.int64()})
     feed.step(
-        {"id": 1, "n": 2**40, "x": 1}, {"id": 2, "n": "-", "x": "NaN"}, create=table, through=transformed
+        {"id": 1, "n": 2**40, "x": 1},
+        {"id": 2, "n": "-", "x": "NaN"},
+        create=table,
+        through=transformed,
+        accept="siblings",
     )
     assert repr(stored(feed)) == repr(
         [{"id": 1, "n": 2**40, "x": 1}, {"id": 2, "n__text": "-", "x__double": float("nan")}]
     )
-    assert "'n__text', which the transformation must keep" in caplog.text
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_csv_cells_fill_numeric_columns_and_add_none(feed: Feed, through: Any) -
 def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: list[bytes]) -> None:
     table = pa.schema({"id": pa.int64(), "zip": pa.string()})
     feed.step({"id": 1, "zip": 53111}, reading=DEAD_LETTERS, create=table)
-    feed.step({"id": 2, "zip": "LS1"}, "{")
+    feed.step({"id": 2, "zip": "LS1"}, "{", create=table)
     assert (stored(feed), letters) == ([{"id": 1, "zip": "53111"}, {"id": 2, "zip": "LS1"}], [b"{"])
 
 
@@ -206,7 +206,12 @@ def test_deep_value_keeps_its_row(feed: Feed, nest: str) -> None:
 @pytest.mark.parametrize("through", [None, transformed])
 def test_new_field_in_a_map_does_not_block_upserts(feed: Feed, through: Any) -> None:
     feed.step({"id": 1, "stock": {f"w{number}": {"state": "full"} for number in range(210)}}, key="id")
-    feed.step({"id": 1, "stock": {"w1": {"state": "empty", "since": "May"}}}, key="id", through=through)
+    feed.step(
+        {"id": 1, "stock": {"w1": {"state": "empty", "since": "May"}}},
+        key="id",
+        through=through,
+        accept="siblings",
+    )
     (row,) = stored(feed)
     assert json.loads(row["stock__text"]) == {"w1": {"state": "empty", "since": "May"}}
 
@@ -267,7 +272,12 @@ def test_required_nested_field_stays_required(feed: Feed) -> None:
     else:
         feed.lake.catalog.create_namespace("shop")
         feed.lake.catalog.create_table(feed.lake.name, table)
-    feed.step({"id": 1, "a": {"x": 1, "y": 1}}, {"id": 2, "a": {"y": 1}}, {"id": 3, "a": {"x": 1.5}})
+    feed.step(
+        {"id": 1, "a": {"x": 1, "y": 1}},
+        {"id": 2, "a": {"y": 1}},
+        {"id": 3, "a": {"x": 1.5}},
+        accept="siblings",
+    )
     feed.step({"id": 4}, {"id": 5, "a": {"x": 5}})
     assert [row.get("a", row.get("a__text")) for row in stored(feed)] == [
         {"x": 1, "y": 1},
@@ -303,6 +313,7 @@ def test_random_records_lose_no_value(feed: Feed, letters: list[bytes], seed: in
     random, marks = Random(seed), []
     through = [None, transformed, LocalDataset.materialize][seed % 3]
     options = {"key": "id", "delete": None} if seed % 2 and feed.lake.kind != "parquet" else {}
+    options["accept"] = "siblings"
     for batch in range(6):
         values = [
             {"id": 2 * batch + row}

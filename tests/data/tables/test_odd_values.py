@@ -85,16 +85,16 @@ def test_a_date_on_which_a_delta_merge_would_panic_is_rejected(feed: Feed) -> No
 
 @pytest.mark.quick_cases("delta")
 @kinds("iceberg", "delta", "parquet")
-def test_values_without_fields_are_reported_and_the_advice_keeps_them(feed: Feed, caplog) -> None:
+def test_values_without_fields_may_be_omitted(feed: Feed) -> None:
     def with_flag(rows: pa.Table) -> pa.Table:
         return rows.append_column("is_locked", rows["locked"].is_valid())
 
     send(feed, "locked", {}, None)
     schema = pa.schema({"id": pa.int64(), "locked": pa.struct([]), "unused": pa.struct([])})
-    feed.run({"schema": schema}, through=lambda batch: batch.map_batches(with_flag, batch_format="pyarrow"))
-    (warning,) = (text for text in caplog.messages if "does not store" in text)
-    assert "column 'locked'" in warning
-    assert "is_valid()" in warning
+    through = lambda batch: batch.map_batches(with_flag, batch_format="pyarrow")  # noqa: E731
+    with pytest.raises(InvalidRecord, match="cannot store 'locked', whose"):
+        feed.run({"schema": schema}, through)
+    feed.run({"schema": schema}, through, accept="empty-structs")
     assert feed.lake.rows("id", "is_locked") == [(0, True), (1, False)]
 
 

@@ -59,7 +59,14 @@ def run_pipeline(log: raftlog.Log, folder: Path) -> None:
     ):
         for lake, options in lakes(folder):
             create = None if lake.kind == "parquet" else True
-            lake.write(batch, create=create, commit=("week", raftlog.offsets_of(batch)), log=log, **options)
+            lake.write(
+                batch,
+                create=create,
+                commit=("week", raftlog.offsets_of(batch)),
+                accept="siblings",
+                log=log,
+                **options,
+            )
 
 
 @pytest.mark.ray

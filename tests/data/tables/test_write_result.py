@@ -12,8 +12,7 @@ import pytest
 import raftlog
 from raftlog import WriteResult
 from raftlog.data import source
-from raftlog.data.tables import writing
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, InvalidRecord
 from tests.data.tables.lake_kit import Lake
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
 
@@ -27,9 +26,9 @@ def read(feed: Feed, monkeypatch: pytest.MonkeyPatch):
     )
 
 
-def write(feed: Feed, ds: Any, lake: Lake | None = None) -> WriteResult:
+def write(feed: Feed, ds: Any, lake: Lake | None = None, **options: Any) -> WriteResult:
     return (lake or feed.lake).write(
-        ds, create=True, commit=(feed.name, raftlog.offsets_of(ds)), log=feed.log
+        ds, create=True, commit=(feed.name, raftlog.offsets_of(ds)), log=feed.log, **options
     )
 
 
@@ -38,7 +37,7 @@ def write(feed: Feed, ds: Any, lake: Lake | None = None) -> WriteResult:
 def test_values_in_siblings_are_counted_in_every_write(feed: Feed) -> None:
     assert feed.step({"price": 10, "to": {"zip": 1}, "items": [{"n": 1}]}) == WriteResult()
     odd = {"price": 10.5, "to": {"zip": "LS1"}, "items": [{"n": "a"}, {"n": 1}, {"n": "b"}]}
-    assert feed.step(odd, {"price": 1.5}, {"price": 2}).sibling_values == {
+    assert feed.step(odd, {"price": 1.5}, {"price": 2}, accept="siblings").sibling_values == {
         "price__double": 2,
         "to.zip__text": 1,
         "items.n__text": 2,
@@ -66,15 +65,22 @@ def test_sibling_column_that_a_transformation_drops_is_reported(feed: Feed) -> N
         return batch.map_batches(lambda rows: rows.select(["zip"]), "pyarrow")
 
     assert feed.step({"zip": 1, "other": 1}, through=only_zip) == WriteResult()
-    assert feed.step({"zip": "LS1", "other": "a"}, through=only_zip).dropped_siblings == {"zip__text"}
+    result = feed.step({"zip": "LS1", "other": "a"}, through=only_zip, accept="siblings")
+    assert result.dropped_siblings == {"zip__text"}
+
+    feed.step({"zip": "LS2"}, accept="siblings")
+    with pytest.raises(InvalidRecord, match="a transformation has dropped 'zip__text'"):
+        feed.step({"zip": "LS3"}, through=only_zip)
+    feed.run(through=lambda batch: batch.map_batches(lambda rows: rows, "pyarrow"))
+    assert {*feed.lake.table()["zip__text"].to_pylist()} == {None, "LS2", "LS3"}
 
 
 @kinds("delta")
-def test_write_without_commit_is_reported(feed: Feed, read: Any, caplog: pytest.LogCaptureFixture) -> None:
-    writing._warn_of_missing_commit.cache_clear()
+def test_write_without_commit_is_reported(feed: Feed, read: Any) -> None:
     feed.send('{"id": 1}')
-    assert feed.lake.write(read().materialize(), create=True) == WriteResult(uncommitted_group=feed.name)
-    assert "without commit=" in caplog.text
+    assert feed.lake.write(read().materialize(), create=True, commit=None) == WriteResult(
+        uncommitted_group=feed.name
+    )
     assert feed.lake.write(LocalDataset.of(pa.table({"id": [2]}))) == WriteResult()
 
 
@@ -84,18 +90,21 @@ def test_records_that_a_new_table_lacks_are_reported(feed: Feed, read: Any, tmp_
     assert write(feed, read()) == WriteResult()
     feed.send('{"id": 3}')
     later = Lake("delta", tmp_path, "later")
-    assert write(feed, read(), later) == WriteResult(skipped={(feed.name, 0): range(2)})
+    with pytest.raises(ConfigError, match="would lack up to 2"):
+        write(feed, read(), later)
+    assert write(feed, read(), later, accept="late-start") == WriteResult(skipped={(feed.name, 0): range(2)})
     assert later.rows("id") == [(3,)]
 
 
 @kinds("delta")
 def test_records_that_the_group_consumed_before_its_first_table_are_reported(
-    feed: Feed, read: Any, log: Any, caplog: pytest.LogCaptureFixture
+    feed: Feed, read: Any, log: Any
 ) -> None:
     feed.send('{"id": 1}', '{"id": 2}', '{"id": 3}')
     log.commit_offsets(feed.name, {(feed.name, 0): 2})
-    assert write(feed, read()) == WriteResult(skipped={(feed.name, 0): range(2)})
-    assert "without the 2 earlier records" in caplog.text
+    with pytest.raises(ConfigError, match="would lack up to 2"):
+        write(feed, read())
+    assert write(feed, read(), accept="late-start") == WriteResult(skipped={(feed.name, 0): range(2)})
     feed.send('{"id": 4}')
     assert write(feed, read()) == WriteResult()
 
@@ -151,6 +160,6 @@ def test_rows_that_a_tombstone_could_not_delete_are_counted(feed: Feed, read: An
     feed.send('{"id": "bob"}', key=b'"bob"')
     ds = read()
     commit = (feed.name, raftlog.offsets_of(ds))
-    assert feed.lake.write(ds, create=True, key="id", commit=commit, log=feed.log) == WriteResult(
-        unmatched_keys=1
-    )
+    assert feed.lake.write(
+        ds, create=True, key="id", accept="unmatched-keys", commit=commit, log=feed.log
+    ) == WriteResult(unmatched_keys=1)

@@ -210,18 +210,18 @@ def test_erased_values_are_reported_and_replica_identity_full_keeps_them(
         database.run(f"ALTER TABLE items ALTER {name} SET STORAGE EXTERNAL")
     database.run(f"INSERT INTO items {rows}")
 
-    def load(event_count: int) -> raftlog.WriteResult:
+    def load(event_count: int, **options) -> raftlog.WriteResult:
         until("the changes have arrived", lambda: len(ids()) == event_count)
         batch = raftlog.read_topic(TOPIC, group="lake", schema="json", record_columns=[], log=log)
         commit = ("lake", raftlog.offsets_of(batch))
-        return lake.write(batch, create=True, key="id", changes="debezium", commit=commit, log=log)
+        return lake.write(batch, create=True, key="id", changes="debezium", commit=commit, log=log, **options)
 
     with start_worker(), follow(log, TOPIC, changed_id) as ids, ray_of_all():
         assert load(2) == raftlog.WriteResult()
         values = lake.rows("id", *large)[0][1:]
         assert None not in values
         database.run("UPDATE items SET views = 1, tags = NULL WHERE id = 1")
-        assert load(3).possibly_erased == dict.fromkeys(large, 1)
+        assert load(3, accept="debezium-nulls").possibly_erased == dict.fromkeys(large, 1)
         assert lake.rows("id", *large)[0] == (1, *[None] * len(large)), (
             "Debezium's behaviour has changed, so docs/reference/table-writes.md needs updating"
         )

@@ -129,6 +129,7 @@ class Loader:
         group = f"{lake.kind}-{start}"
         reading = {"schema": case.schema, "record_columns": ["offset"], "on_error": "dead-letters"}
         creation = {} if lake.kind == "parquet" else {"create": True}
+        creation["accept"] = "empty-structs"
         with _without_ray() as found:
             begin = {(TOPIC, 0): start}
             for batch in raftlog.stream(
