@@ -21,8 +21,7 @@ for topic in ("departures", "hourly-delays"):
 flights = read_flights().query("month == 2").dropna(subset="dep_delay")
 times = [sent.timestamp_ms for sent in to_records(flights)]
 with log.producer() as producer:
-    in_time_order = sorted(zip(times, flights["origin"], flights["dep_delay"], strict=True))
-    for timestamp_ms, airport, delay in in_time_order:
+    for timestamp_ms, airport, delay in zip(times, flights["origin"], flights["dep_delay"], strict=True):
         producer.send("departures", b"%d" % delay, key=airport, timestamp_ms=timestamp_ms)
 
 hourly = raftlog.windows.tumbling("1h", add, initial=[0, 0])

@@ -73,7 +73,7 @@ from raftlog.processing.state_lookup import AioStateTable, StateFormat
 from raftlog.processing.stateful_stage.topic import stored_watermarks
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.processing.workers.pipeline_handles import AioPipelineProcessing
-from raftlog.processing.workers.registry import register_processor
+from raftlog.processing.workers.registry import registration_of
 from raftlog.queues.aio_queue import Queue
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome, Letters
 from raftlog.queues.schedule_runs import run_schedule
@@ -347,13 +347,15 @@ class Log(
         def start(stage: PlannedStage) -> Processing:
             return Processing(self._connected(), *stage, source_for, stages)
 
+        registration = registration_of(self._connected(), stages, asyncio.get_running_loop())
+        registration.stop_earlier_versions()
         if len(stages) == 1:
             processing = start(stages[0])
         else:
             processing = AioPipelineProcessing(self._connected(), stages, start)
 
         self._loop_state().handles.append(processing)
-        register_processor(processing, self.cluster_id, stages, asyncio.get_running_loop())
+        registration.add(processing)
         return processing
 
     async def stop_processors(self, group: str, *, queue: str | None = None) -> None:

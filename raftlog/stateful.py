@@ -73,11 +73,10 @@ class KeyState:
 class State:
     """Gives each key a value and a timer. ``fn`` is then called with the record and its :class:`KeyState`.
 
-    With the default serde, these types come back as they were stored: None, bool, int, float, str, list, dict
-    (also with keys such as integers or tuples), bytes, bytearray, set, frozenset, Counter, OrderedDict,
-    datetime, date, time, timedelta, Decimal and UUID. A tuple or a NumPy array comes back as a list, and a
-    NumPy number, IntEnum or StrEnum as a plain value. A dataclass, a msgspec or attrs class, or another
-    subclass of dict comes back as a dict. Any other type, NaN and infinity make the call fail.
+    With the default serde, these types come back as they were stored: None, bool, int, float, str, list,
+    tuple, dict (also with keys such as integers or tuples), bytes, bytearray, set, frozenset, Counter,
+    OrderedDict, datetime, date, time, timedelta, Decimal, UUID and NumPy's numbers. Any other type, such as
+    an array, a dataclass or a subclass of these, makes the call fail, and so do NaN and infinity.
 
     A timer that is set to a time in the past fires when the watermark next advances. If ``on_timer`` keeps
     failing for a key, the worker clears the timer, and copies the key and its value to the dead-letter topic,

@@ -38,7 +38,7 @@ from raftlog.client.consumer.assigned_partition import (
     unreadable,
 )
 from raftlog.client.consumer.fetcher import Fetcher
-from raftlog.client.consumer.mirrors import warn_if_half_copied
+from raftlog.client.consumer.mirrors import wait_for_mirrors
 from raftlog.client.consumer.missed_tombstones import MissedTombstones, TombstoneWatch
 from raftlog.client.consumer.offsets import (
     ISOLATIONS,
@@ -101,7 +101,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",
     "AssignedPartition", "Aborted", "end_offset_and_term_of", "is_hidden", "unreadable", "ISOLATIONS",
     "READ_COMMITTED", "READ_UNCOMMITTED", "FetchedPartition", "MissedTombstones", "TombstoneWatch",
-    "ignore_missed_tombstones", "warn_if_half_copied",
+    "ignore_missed_tombstones", "wait_for_mirrors",
     # writing
     "send_encoded", "send_offsets", "keep_group", "find_hazard",
     "identity_of", "wait_for_markers", "Identity", "too_large",

@@ -16,7 +16,7 @@ import ray.util.client
 from ray.data.block import BlockMetadata
 from ray.data.datasource import Datasource, ReadTask
 
-from raftlog.api.extension import client_of, connect, io_thread, warn_if_half_copied
+from raftlog.api.extension import client_of, connect, io_thread, wait_for_mirrors
 from raftlog.archive.point import PointName
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
@@ -277,7 +277,7 @@ def read_topic(
 
     log = log or connect.connect(cluster)
     runtime = client_of(log)
-    runtime.io.call(warn_if_half_copied(runtime.cluster, names))
+    runtime.io.call(wait_for_mirrors(runtime.cluster, names))
     spans = find_spans(log, names, start, end, group, checked_isolation, is_bounded=True)
 
     sized_spans = _prepare_spans(log, spans, group, end, checked_isolation)

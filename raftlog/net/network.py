@@ -116,6 +116,8 @@ class Runtime:
     """Runs a function that would block the event loop. In production, the function runs in a thread."""
     processor_s: Callable[[], float] = float
     """Returns the CPU time that the process has used, in seconds. Simulated processes always report 0."""
+    process: str = ""
+    """Tells apart the simulated processes that share one real process."""
 
 
 class RealListener:

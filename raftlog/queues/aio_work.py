@@ -73,8 +73,13 @@ class AioWork:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
         queue = self._queue
         self._stop_timeout = stop_timeout
+        registration = self._running.registration(self._fn.given, self._loop)
+        for earlier in registration.stop_earlier_versions():
+            # The earlier call may use the same handle, which can resume only after that call has returned.
+            if isinstance(earlier, type(self)) and earlier._loop is self._loop:
+                await earlier.close()
         with (
-            self._running.registered(self, self._fn.given, self._loop),
+            self._running.registered(self, registration),
             stopped_by_signals(queue),
             self._running.following_failures(self._fn.given, until),
             joined_gate(queue._core, queue.stop) as gated,
@@ -131,6 +136,11 @@ class AioWork:
     def done(self) -> bool:
         """Return whether :meth:`run` has returned."""
         return self._running.has_returned
+
+    def _supersede(self, error: RaftlogError) -> None:
+        self._error = self._error or error
+        self._stop_timeout = REPLACED_STOP_S
+        self._loop.call_soon_threadsafe(self._running.end)
 
     async def close(self) -> None:
         """Make :meth:`run` return soon, and wait for that. ``log.stop_processors`` calls this."""

@@ -7,6 +7,7 @@ import logging
 import os
 import weakref
 from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -104,6 +105,8 @@ class QueueContext:
         only as a *placeholder*, which disappears when the workers of another group arrive.
         """
 
+        self.is_order_named: Final = "order" in config.model_fields_set
+        self._must_offer_order = self.is_order_named
         self._program_config: Final = config
         self._has_explicit_settings: Final = not config.model_fields_set.isdisjoint(STORED_NAMES)
         self._adopted_topics: Final[set[str]] = set()
@@ -312,6 +315,7 @@ class QueueContext:
             await self.open_as_worker()
             return
         self._settings_found_at_open = None
+        self._must_offer_order = False
         self._use(response.settings or self._own_settings(replaces=self._has_explicit_settings))
         if response.replaced is not None:
             changes = self.settings.changes_from(response.replaced)
@@ -334,11 +338,18 @@ class QueueContext:
         ):
             self._adopted_topics.add(named)
 
-    def check_before_put(self) -> None:
-        """Raise ConfigError if the program relies on another ``order`` than the one that the workers keep."""
+    async def prepare_for_put(self) -> None:
+        """Make sure that the workers keep the ``order`` on which the program relies, or raise ConfigError."""
+        view = await self.open()
+        if self._must_offer_order and self._settings_found_at_open is None:
+            # No worker has started yet, and the first one would otherwise store the default order.
+            with suppress(PermissionDenied):
+                self._note_opened(await self._store(view, replaces=False))
+        self._must_offer_order = False
+
         stored = self._settings_found_at_open
         order = self._program_config.order
-        if stored is not None and "order" in self._program_config.model_fields_set and stored.order != order:
+        if stored is not None and self.is_order_named and stored.order != order:
             raise ConfigError(
                 f"cannot put tasks with order={order!r}, because {self._name} has stored "
                 f"order={stored.order!r}",

@@ -79,7 +79,7 @@ class QueueCore:
         """Write a record built by the encoder, unless a task with this id already exists."""
         _, value, key, headers = record
         topic = await self.context.open()
-        self.context.check_before_put()
+        await self.context.prepare_for_put()
         await put_once(self._cluster, topic, task_id, value=value, key=key, headers=headers)
         return task_id
 

@@ -70,8 +70,8 @@ class WorkerFailures:
     def __init__(self, cluster: ClusterClient, topic: str, config: Callable[[], QueueConfig]) -> None:
         self.needs_success_reports = True
         """False while nothing is failing. Successes then need not be reported, which keeps them cheap."""
-        self.error: ProcessingFailed | None = None
-        """The error that each request for tasks raises, once ``failures_max`` is reached."""
+        self.error: RaftlogError | None = None
+        """The error that each request for tasks raises, for example once ``failures_max`` is reached."""
         self.has_end = False
         """Whether a call of ``work`` with ``until`` is running."""
         self.is_replaceable = False

@@ -28,7 +28,7 @@ from raftlog.client.cluster.waiting import Call, Waiters
 from raftlog.client.consumer.offsets import check_count, check_timeout
 from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.failure_streak import NeedsNewProcess
-from raftlog.client.work.registry import register
+from raftlog.client.work.registry import Registration
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, await_guarded, call_guarded, exit_as_failure, release_frames
 from raftlog.errors import Closed, ConfigError, RaftlogError, RequestTimeout
@@ -145,31 +145,23 @@ class RunningTasks:
         """
         self._first_seen: WeakKeyDictionary[Task, float] = WeakKeyDictionary()
 
-    @contextmanager
-    def registered(
-        self, handle: object, fn: Function, loop: asyncio.AbstractEventLoop | None
-    ) -> Iterator[None]:
-        """Resume the queue after an earlier call of ``work``, and register this call with the process.
-
-        The registry lets ``log.stop_processors`` stop the call through ``handle``, and warns if other code is
-        still working on the same queue.
-        """
+    def registration(self, fn: Function, loop: asyncio.AbstractEventLoop | None) -> Registration:
+        """Describe this call of ``work`` for the process's registry."""
         context = self._core.context
+        config = context.config
+        code = fn, config.serde, config.result_serde
+        return Registration.of(context.cluster, config.group, (), code, queue=context.topic, loop=loop)
+
+    @contextmanager
+    def registered(self, handle: object, registration: Registration) -> Iterator[None]:
+        """Resume the queue after an earlier call of ``work``, and register this call with the process."""
         self._core.resume()
         if self._core.is_stopped:
             log.warning(
-                "queue %s: work() does nothing, because this handle was stopped for good", context.topic
+                "queue %s: work() does nothing, because this handle was stopped for good",
+                self._core.context.topic,
             )
-
-        code = fn, context.config.serde, context.config.result_serde
-        register(
-            handle,
-            cluster_id=context.cluster.bootstrap.cluster_id,
-            group=context.config.group,
-            queue=context.topic,
-            code=code,
-            loop=loop,
-        )
+        registration.add(handle)
 
         try:
             yield

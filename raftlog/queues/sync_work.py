@@ -154,8 +154,10 @@ class WorkThreads:
         queue = self._queue
         running = self._running
         self._stop_timeout = stop_timeout
+        registration = running.registration(self._fn.given, None)
+        registration.stop_earlier_versions()
         with (
-            running.registered(self, self._fn.given, None),
+            running.registered(self, registration),
             stopped_by_signals(queue),
             closing(self._coroutines),
             running.following_failures(self._fn.given, until),
@@ -244,6 +246,10 @@ class WorkThreads:
     def done(self) -> bool:
         """Return whether :meth:`run` has returned."""
         return self._running.has_returned
+
+    def _supersede(self, error: RaftlogError) -> None:
+        self._error = self._error or error
+        self._interrupt()
 
     def _interrupt(self) -> None:
         """Make :meth:`run` return soon, and wait for that. ``log.stop_processors`` calls this."""

@@ -19,6 +19,7 @@ from weakref import ref
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.errors import (
     Closed,
+    ConfigError,
     CorruptBatch,
     RaftlogError,
 )
@@ -102,7 +103,6 @@ class Worker:
         """Timer that checks whether threads that were paused for holding too many unstarted tasks may get
         tasks again.
         """
-        self._has_warned_of_priorities = False
         self._owner = owner
         self._loop = asyncio.get_running_loop()
 
@@ -583,16 +583,14 @@ class Worker:
     def _due_ms_of(self, task: Task) -> int:
         """Return the time at which the task is due, according to its headers.
 
-        Also warn, once, if the task has a priority although the queue ignores priorities.
-
         The leader delivers a task only when it is due, but the leader's clock may be ahead of this worker's.
+        Also stop the worker if the task has a priority, and nobody has chosen the order that ignores it.
         """
-        is_expected = self._has_warned_of_priorities or self._context.config.order == "priority"
-        if not is_expected and priority_of(task.headers):
-            self._has_warned_of_priorities = True
-            log.warning(
-                'tasks of %s have priorities, which are ignored unless the queue has order="priority"',
-                task.topic,
+        context = self._context
+        if context.config.order == "none" and not context.is_order_named and priority_of(task.headers):
+            context.failures.error = ConfigError(
+                f"tasks of {task.topic!r} have priorities, which queue {context.config.group} would ignore",
+                hint='pass order="priority" to its workers, or order="none" to ignore the priorities',
             )
         return due_ms(task.headers)
 
@@ -600,6 +598,8 @@ class Worker:
         """Hand out the fetched tasks, after all tasks of a response have been received."""
         for worker in response.gone:
             self._owner.worker_lost(worker)
+        if self._context.failures.error is not None:
+            self.follow_failures()
         self._hand_out()
         self._give_back_surplus()
 

@@ -265,7 +265,9 @@ class ProcessDriver:
             # ``early_items`` has the early results, which a real worker adds to its next commit.
             for item in step.items[partition] + early_items(partition):
                 destination = self.late if item.kind == "late" else self.outputs
-                destination.extend(self._record_of(output, self._output_counts) for output in item.outputs)
+                destination.extend(
+                    self._record_of(output, self._output_counts) for output in item.all_outputs()
+                )
             if step.failure is not None:
                 error = step.failure.error
                 errors.append(error.error if isinstance(error, FailedResult) else error)

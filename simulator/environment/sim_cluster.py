@@ -117,7 +117,7 @@ class SimCluster:
     def runtime(self, node: str, host: str) -> Runtime:
         """The runtime of a simulated process: network, randomness and clocks."""
         network = self.network.for_node(node, host)
-        return Runtime(network, self._fork(), partial(self.loop.wall_ms, node), self.loop.time)
+        return Runtime(network, self._fork(), partial(self.loop.wall_ms, node), self.loop.time, process=node)
 
     def client(self, node: str) -> ClusterClient:
         """Create a client in its own simulated process. If none of its known addresses responds, the client

@@ -270,7 +270,7 @@ def test_a_partition_that_was_truncated_while_no_worker_ran_stops_the_mirror(sou
 
 @slow
 @on_local
-def test_records_without_a_timestamp_or_with_an_undecodable_header_are_copied(source, caplog):
+def test_records_without_a_timestamp_or_with_an_undecodable_header_can_be_copied(source):
     times = [-1, 5000, -1] * 20  # enough records for Python to optimize the loop that reads their headers
     builder = BatchBuilder(1000)
     builder.append(9000, None, b"3", [("name", b"")])
@@ -280,9 +280,11 @@ def test_records_without_a_timestamp_or_with_an_undecodable_header_are_copied(so
         for at in times:
             producer.send(source.topic, b"0", partition=0, timestamp_ms=at).result()
         producer._send_encoded(source.topic, 0, batch, 1)
-    source.copy()
+    with source.mirror() as mirror:
+        until("the partition waits", lambda: "whose name is not UTF-8" in (mirror.last_error() or ""))
+    assert mirror.stats.records_out == len(times)
+    source.copy(accept="invalid-headers")
     assert [each.timestamp_ms for each in source.records()] == [*times, 9000]
-    assert "offset 60 has a header whose name is not UTF-8" in caplog.text
 
 
 # -- mistakes and permissions --------------------------------------------------------------------------------

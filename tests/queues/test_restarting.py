@@ -161,23 +161,29 @@ def test_a_handle_works_again_after_a_cancellation_but_not_after_stop(caplog):
     simulated(use)
 
 
-@pytest.mark.slow
-def test_edited_code_gets_a_warning_whose_advice_stops_only_that_queue(caplog):
+@pytest.mark.quick_cases("True")
+@pytest.mark.parametrize("is_same_handle", [True, False])
+def test_edited_code_replaces_the_earlier_workers_of_only_that_queue(is_same_handle, caplog):
     async def edited(task):
         return b"new"
 
     async def use(log):
         await log.create_topic("other", partitions=1)
+        first = log.queue(TOPIC)
+        queues = first, log.queue(TOPIC), log.queue("other"), first if is_same_handle else log.queue(TOPIC)
         workers = []
-        for topic, fn in ((TOPIC, echo), (TOPIC, echo), ("other", edited), (TOPIC, edited)):
+        for queue, fn in zip(queues, (echo, echo, edited, edited), strict=True):
             assert "other code" not in caplog.text
-            workers.append(asyncio.ensure_future(log.queue(topic).work(fn)))
+            workers.append(asyncio.ensure_future(queue.work(fn)))
             await asyncio.sleep(1)
-        assert f"`await log.stop_processors('workers', queue='{TOPIC}')`" in caplog.text
+        for old in workers[:2]:
+            with pytest.raises(ProcessingFailed, match="started again with other code"):
+                await old
+        assert {await first.result(each) for each in await first.put_many([b"x"] * 5)} == {b"new"}
         await log.stop_processors("workers", queue=TOPIC)
-        assert [each.done() for each in workers] == [True, True, False, True]
+        assert [each.done() for each in workers[2:]] == [False, True]
         await log.stop_processors("workers")
-        assert await asyncio.gather(*workers) == [0] * 4
+        assert await asyncio.gather(*workers[2:]) == [0, 0]
 
     simulated(use)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from itertools import pairwise
 
 import pytest
@@ -138,17 +137,40 @@ def test_priority_applies_behind_a_backlog_after_a_leader_change(world, monkeypa
     assert values(begun) == [b"high"]
 
 
-def test_ineffective_priorities_raise_or_warn(world, caplog):
+def test_ineffective_priorities_raise(world):
     with pytest.raises(ConfigError, match='order="priority"'):
         world.put(b"x", priority=1)
     for wrong in (101, 1.5, "high"):
         with pytest.raises(ConfigError, match="priority must be an integer"):
             put_many(world, [b"x"], {"order": "priority"}, priority=wrong)
-    put_many(world, [b"x", b"y"], {"order": "priority"}, priority=1)
-    with caplog.at_level(logging.WARNING):
-        begun = start_workers(world, 1)
-        world.until(lambda: len(begun) == 2)
-    assert caplog.text.count("have priorities") == 1
+
+
+@pytest.mark.quick_cases("priority-high")
+@pytest.mark.parametrize(("order", "first"), [("priority", b"high"), ("none", b"low")])
+def test_a_worker_without_an_order_stops_at_a_task_with_a_priority(world, order, first):
+    async def take(**settings):
+        async with world.log("worker") as log, log.queue(TOPIC, group="other", **settings) as queue:
+            (task,) = await queue.take(1)
+            async with task:
+                return task.value
+
+    async def put():
+        async with world.log("putter") as log, log.queue(TOPIC, order="priority") as queue:
+            await queue.put(b"low", key="k", priority=-1)
+            await queue.put(b"high", key="k")
+
+    world.run(put(), "putter")
+    with pytest.raises(ConfigError, match="have priorities, which queue other would ignore"):
+        world.run(take(), "worker")
+    assert world.run(take(order=order), "worker") == first
+
+
+def test_workers_keep_the_order_of_a_program_that_has_put_tasks_before_them(world):
+    put_many(world, [b"low"], {"order": "priority"})
+    put_many(world, [b"high"], {"order": "priority"}, priority=1)
+    begun = start_workers(world, 1, seconds=1.0)
+    world.until(lambda: len(begun) == 2)
+    assert values(begun) == [b"high", b"low"]
 
 
 def most_within(begun, seconds):

@@ -18,6 +18,7 @@ from waiting import PATIENCE_S, until
 
 import raftlog
 from raftlog.actors.options import NAMESPACE, broker_name
+from raftlog.processing.event_time import clock
 from tests.event_time_cases import CASES, HOUR, Case, results_in
 
 PARTITIONS = 4
@@ -92,7 +93,10 @@ def check(log: raftlog.Log, name: str, case: Case) -> None:
 
 
 @pytest.mark.slow
-def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str) -> None:
+def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str, monkeypatch) -> None:
+    # The SQL queries do not know of outliers, which would depend on timing too.
+    monkeypatch.setattr(clock, "JUMP_MS", 2**50)
+
     @ray.remote(num_cpus=0)
     class Workers:
         """Runs one worker of each pipeline in a single process, because starting a process takes longer than
@@ -100,6 +104,7 @@ def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str) -> N
         """
 
         def start(self, log, pipelines):
+            clock.JUMP_MS = 2**50
             self.running = [log.process(*arguments, **settings) for arguments, settings in pipelines]
             return os.getpid()
 
@@ -163,6 +168,9 @@ def test_results_equal_those_of_duckdb(log: raftlog.Log, cluster_name: str) -> N
         until("the workers are busy", lambda before=before: committed() > before)
         change()
     assert not actors, "the last worker should have been killed before the pipelines are drained"
+    # The queries for the fixed windows expect late records, which a drain would count.
+    for arguments, settings in pipelines[:2]:
+        log.process(*arguments, until="end", **settings).wait(PATIENCE_S)
     drains = [
         log.process(*arguments, 2 if arguments[2] == "interval-left" else 1, "drain", **settings)
         for arguments, settings in pipelines

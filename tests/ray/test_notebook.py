@@ -123,14 +123,15 @@ def test_each_record_has_one_result_from_the_code_that_was_current(
         notebook.run(cell("second", until="end"))
     check()
 
-    # Run a cell twice that does not wait, edit it, and follow the advice of the warning.
+    # Run a cell twice that does not wait, and edit it.
     for _ in range(2):
         assert "other code" not in notebook.run(cell("third", wait=""))
     send("third")
     check()
-    advice = f"log.stop_processors({group!r})"
-    assert advice in notebook.run(cell("fourth", wait=""))
-    notebook.run(advice)
+    assert "other code" in notebook.run(cell("fourth", wait=""))
+    send("fourth")
+    check()
+    notebook.run(f"log.stop_processors({group!r})")
     send("fourth")
     assert "other code" not in notebook.run(cell("fourth", until="end"))
     check()
@@ -179,12 +180,9 @@ def test_each_task_has_the_result_of_the_worker_that_was_current(
     assert queue.size() == 0
     check(ids, "second")
 
-    # Run a cell twice that does not wait, edit it, and follow the advice of the warning.
+    # Run a cell twice that does not wait, and edit it.
     for _ in range(2):
         assert "other code" not in notebook.run(define("third", "value") + on_thread + one_task)
-    advice = "log.stop_processors('workers', queue='jobs')"
     until_new = "while jobs.result(jobs.put('x')) != b'fourth x': pass"
-    assert advice in notebook.run(define("fourth", "value") + on_thread + until_new)
-    notebook.run(advice)
-    assert "other code" not in notebook.run(on_thread + one_task)
+    assert "other code" in notebook.run(define("fourth", "value") + on_thread + until_new)
     check(queue.put_many(["x"] * 40), "fourth")

@@ -16,7 +16,7 @@ from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.exclusive_use import ExclusiveUse
-from raftlog.client.consumer.mirrors import warn_if_half_copied
+from raftlog.client.consumer.mirrors import wait_for_mirrors
 from raftlog.client.consumer.offsets import check_timeout, stops_at_end
 from raftlog.errors import IncompleteRead, OffsetOutOfRange
 
@@ -164,7 +164,7 @@ class Iteration:
         core = self._core
         yield from core.follow_topic_changes()
         topics = sorted({name.topic for name in self._assignment.names()})
-        yield warn_if_half_copied(core._cluster, topics)
+        yield wait_for_mirrors(core._cluster, topics, self._idle_timeout)
 
         self._bounded_read = BoundedRead(core)
         if core.rebalance is None:

@@ -6,24 +6,24 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
-from raftlog.errors import PermissionDenied, RaftlogError
-from raftlog.net.rpc import DescribeGroupsRequest
+from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
+from raftlog.errors import IncompleteRead, PermissionDenied, RaftlogError
+from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, DescribeGroupsRequest
 from raftlog.record.mirror_notes import Note, decode_note, mirror_group
 from raftlog.record.types import TopicPartition
+from raftlog.util.commands import shell_command
 
-log = logging.getLogger("raftlog.client")
-
-_WARNING_TIMEOUT_S: Final = 1.0
-"""A bounded read must work while the group coordinator is down, so it waits only this long to warn."""
+_FIRST_LOOKUP_S: Final = 2.0
+"""A bounded read must work while the group coordinator is down, so it waits only this long to learn whether
+a topic has a mirror.
+"""
+_POLL_S: Final = 0.25
 
 
 async def fetch_notes(
@@ -101,16 +101,61 @@ async def find_mirror_progress(cluster: ClusterClient, name: str) -> MirrorProgr
     return MirrorProgress(ends, incomplete=set(range(partition_count)) - complete)
 
 
-async def warn_if_half_copied(cluster: ClusterClient, topics: Iterable[str]) -> None:
-    """Log a warning for each topic of a bounded read whose mirror has not yet caught up with Kafka."""
-    with suppress(RaftlogError, TimeoutError):
-        async with asyncio.timeout(_WARNING_TIMEOUT_S):
-            for name in topics:
-                copied = await find_mirror_progress(cluster, name)
-                if copied.incomplete:
-                    log.warning(
-                        "this read may miss records of %r, because group %s has not yet copied the whole "
-                        "topic from Kafka. Call log.mirror(..., until='end').wait() first",
-                        name,
-                        mirror_group(name),
-                    )
+async def wait_for_mirrors(
+    cluster: ClusterClient,
+    topics: Iterable[str],
+    timeout: float | None = None,
+    is_stopped: Callable[[], bool] = bool,
+) -> None:
+    """Before a bounded read, wait until the mirrors of these topics have caught up with Kafka once.
+
+    Args:
+        timeout: for how many seconds a mirror may make no progress. The default is ``LOOKUP_TIMEOUT_S``.
+        is_stopped: returns whether the caller no longer wants to wait.
+
+    Raises:
+        IncompleteRead: a mirror has made no progress for that long.
+    """
+    for name in topics:
+        try:
+            async with asyncio.timeout(_FIRST_LOOKUP_S):
+                progress = await find_mirror_progress(cluster, name)
+        except RaftlogError, TimeoutError:
+            return
+        if progress.incomplete:
+            await _wait_for_copy(cluster, name, LOOKUP_TIMEOUT_S if timeout is None else timeout, is_stopped)
+
+
+async def _wait_for_copy(
+    cluster: ClusterClient, name: str, timeout: float, is_stopped: Callable[[], bool]
+) -> None:
+    clock = asyncio.get_running_loop().time
+    awaited: dict[int, int] | None = None
+    deadline = 0.0
+    while not is_stopped():
+        ends, incomplete = await find_mirror_progress(cluster, name)
+        if not incomplete and await _are_readable(cluster, name, ends):
+            return
+
+        # Only the incomplete partitions count, or a busy one would prolong the wait for a blocked one.
+        previous = awaited
+        awaited = {index: ends.get(TopicPartition(name, index), 0) for index in incomplete}
+        if awaited != previous:
+            deadline = clock() + timeout
+        if clock() >= deadline:
+            group = mirror_group(name)
+            delete = shell_command("raftlog groups delete", group, cluster=cluster.name)
+            raise IncompleteRead(
+                f"group {group} has not yet copied the whole topic {name!r} from Kafka, and has made no "
+                f"progress for {timeout:g} s",
+                hint="check that the mirror is running and can reach Kafka, and read again; or, if you have "
+                f"given up the mirror, run {delete}",
+            )
+        await asyncio.sleep(_POLL_S)
+
+
+async def _are_readable(cluster: ClusterClient, name: str, ends: dict[TopicPartition, int]) -> bool:
+    """Return whether readers see the records below these offsets. A commit may be visible before they are."""
+    views = [await cluster.partition(name, place.partition, timeout=LOOKUP_TIMEOUT_S) for place in ends]
+    stable = await OffsetFinder(cluster, READ_COMMITTED).find_each(views, OFFSET_LATEST)
+    return all(found >= end for found, end in zip(stable, ends.values(), strict=True))

@@ -1,7 +1,7 @@
-"""Remembers this process's processors and queue workers, and warns if a group runs two versions of its code.
+"""Remembers this process's processors and queue workers, so that edited code can replace its earlier version.
 
 In a notebook, each run of a cell starts another processor, and often drops the handle of the previous one.
-The two then share the group's records, so some results come from code that no longer exists in the notebook.
+If both ran, they would share the records, and some results would come from code that no longer exists.
 """
 
 from __future__ import annotations
@@ -19,13 +19,16 @@ from types import CodeType, FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.errors import ProcessingFailed
+
 log = logging.getLogger("raftlog.client")
 
 _PARTS_MAX: Final = 2_000
 """How many objects a fingerprint covers. A function may refer to a large model, or to itself."""
 
 
-class _Entry(NamedTuple):
+class Registration(NamedTuple):
     """Describes one call of ``log.process`` or ``queue.work``."""
 
     key: tuple[int, str, str]
@@ -34,40 +37,57 @@ class _Entry(NamedTuple):
     """The topic of a queue's worker. Unrelated queues often have the same group, because it has a default."""
     loop: asyncio.AbstractEventLoop | None
     """The event loop of a processor of ``raftlog.aio``, or None for one of a blocking Log."""
+    share: tuple[str, frozenset[str]]
+    """The runtime's name for its process, and the source topics. Calls that agree on both share records."""
     fingerprint: list[object]
 
+    @classmethod
+    def of(
+        cls,
+        cluster: ClusterClient,
+        group: str,
+        sources: Iterable[str],
+        code: Iterable[object],
+        *,
+        queue: str | None = None,
+        loop: asyncio.AbstractEventLoop | None = None,
+    ) -> Registration:
+        """Describe a call that is about to start its workers."""
+        key = os.getpid(), cluster.bootstrap.cluster_id, group
+        return cls(key, queue, loop, (cluster.runtime.process, frozenset(sources)), _fingerprint(code))
 
-_entries: WeakKeyDictionary[Any, _Entry] = WeakKeyDictionary()
+    def stop_earlier_versions(self) -> list[Any]:
+        """Stop the workers that read the same records with other code, and return their handles.
+
+        Those of a blocking Log have ended on return. Those on an event loop start no further call.
+        """
+        earlier = [
+            handle
+            for handle, entry in _running(self.key).items()
+            if (entry.queue, entry.share) == (self.queue, self.share)
+            and entry.fingerprint != self.fingerprint
+        ]
+        for handle in earlier:
+            problem = (
+                f"group {self.key[2]} was started again with other code, so this process has stopped the "
+                "earlier workers"
+            )
+            log.warning("%s", problem)
+            hint = "use the newer call's handle. To run both versions, give each its own group"
+            handle._supersede(ProcessingFailed(problem, hint=hint, topic=None, partition=None, offset=None))
+        return earlier
+
+    def add(self, handle: object) -> None:
+        """Remember the call's handle.
+
+        The handle needs the methods ``done`` and ``_supersede``, which stops it and makes it raise the given
+        error. ``log.stop_processors`` calls its ``_interrupt`` or, if it has an event loop, its ``close``.
+        """
+        _entries[handle] = self
+
+
+_entries: WeakKeyDictionary[Any, Registration] = WeakKeyDictionary()
 """The entry for each handle. Running workers keep their handle alive."""
-
-
-def register(
-    handle: object,
-    cluster_id: str,
-    group: str,
-    queue: str | None,
-    code: Iterable[object],
-    loop: asyncio.AbstractEventLoop | None,
-) -> None:
-    """Remember a processor, or a worker of the topic ``queue``. Warn if it is also running with other code.
-
-    The handle needs a method ``done``. ``log.stop_processors`` calls its ``_interrupt`` or, if it has an
-    event loop, its ``close``.
-    """
-    new = _Entry((os.getpid(), cluster_id, group), queue, loop, _fingerprint(code))
-    running = _running(new.key).values()
-    if others := [
-        entry for entry in running if entry.queue == queue and entry.fingerprint != new.fingerprint
-    ]:
-        log.warning(
-            "group %s: this process is already running that group with other code, which will "
-            "keep processing a share of the records. Call `%slog.stop_processors(%s)`, which stops both, and "
-            "start the new one again",
-            group,
-            "" if others[0].loop is None else "await ",
-            repr(group) if queue is None else f"{group!r}, queue={queue!r}",
-        )
-    _entries[handle] = new
 
 
 def running_processors(
@@ -82,7 +102,7 @@ def running_processors(
     ]
 
 
-def _running(key: tuple[int, str, str]) -> dict[Any, _Entry]:
+def _running(key: tuple[int, str, str]) -> dict[Any, Registration]:
     # Unlike iterating over the dictionary, keyrefs() is safe while another thread adds an entry.
     handles = filter(None, (ref() for ref in _entries.keyrefs()))
     running = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -34,8 +33,6 @@ from raftlog.record.mirror_notes import MIRROR_HEADER
 from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, TOKEN_HEADER
 from raftlog.record.types import Record
 from raftlog.util import json_values
-
-log = logging.getLogger("raftlog.client")
 
 CallResult: TypeAlias = bytes | list[Output] | Raised
 """The bytes or outputs that the function returned for one record, or the reason why the record failed."""
@@ -79,6 +76,10 @@ def _is_one_value(returned: object) -> bool:
     return isinstance(returned, (str, dict)) or (has_fields(returned) and not is_container)
 
 
+def _may_be_key_and_value(pair: Any) -> bool:
+    return len(pair) == 2 and isinstance(pair[0], _BYTES) and (pair[1] is None or isinstance(pair[1], _BYTES))
+
+
 def _reject_coroutine(returned: object) -> None:
     if inspect.iscoroutine(returned):
         returned.close()
@@ -115,7 +116,6 @@ class Converter:
 
     def __init__(self, work: Work, check: OutputCheck) -> None:
         config = work.config
-        self._group = work.group
         self._check = check
         self._deserializer: Callable[[bytes], Any] | None = config.value_deserializer
         # The worker may hold several deserialized values at once: in a batch, on several threads, or in a
@@ -136,15 +136,9 @@ class Converter:
         self.passes_bytes_unchanged = self._serializer is None and not self._inherits_metadata
         """Whether plain bytes need no conversion, and stand for one output with the input's key."""
 
-        self._has_warned_of_pair = False
         # Only the last stage has the pipeline's own name as its group. Each earlier one is a ``regroup``.
         self._is_regroup = work.group != work.pipeline
         self._is_regroup_function = self._is_regroup and config.state is None
-        """Whether the user's function is the ``fn`` argument of a ``regroup``.
-
-        Such a function must return outputs. Users sometimes return a key or a boolean by mistake, and get a
-        warning.
-        """
 
     def input_of(self, record: Record) -> Record:
         """Return the record as the function receives it.
@@ -218,44 +212,16 @@ class Converter:
             raise FailedResult(returned)
 
         if self._serializer is not None:
-            # The function of a ``regroup`` stage has returned a bare string or number, which the user may
-            # have meant as a key.
             if self._is_regroup_function and isinstance(returned, _SCALARS):
-                self._warn_of_bare_value(returned)
+                advice = self._advice_for(returned, allows_objects=True)
+                raise InvalidReturnValue(f"a value of type {type(returned).__name__}, {advice}")
             outputs = self._serialize_outputs(returned, record, self._serializer)
         else:
             outputs = self._encode_outputs(returned, record)
-            if type(returned) is tuple and not self._has_warned_of_pair:
-                self._warn_if_key_value_pair(returned)
 
-        return (
-            [_with_inherited_metadata(output, record) for output in outputs]
-            if self._inherits_metadata
-            else outputs
-        )
-
-    def _warn_if_key_value_pair(self, returned: tuple[Any, ...]) -> None:
-        """Warn of a tuple of two byte strings, which the user has probably meant as a key and a value."""
-        if [*map(type, returned)] == [bytes, bytes]:
-            self._has_warned_of_pair = True
-            log.warning(
-                "group %s: the function returned a tuple of two values, which becomes two records: "
-                "return raftlog.Output(value, key) for one record with a key, or a list if you do want "
-                "two records",
-                self._group,
-            )
-
-    def _warn_of_bare_value(self, returned: object) -> None:
-        self._is_regroup_function = False
-        likely_argument = "where" if isinstance(returned, bool) else "key"
-        log.warning(
-            "group %s: the function of regroup returned a bare %s, which is taken as the record's new value, "
-            "while the key stays the same. You probably meant raftlog.regroup(source, %s=function). If you "
-            "do mean the value, return raftlog.Output(value, record.key)",
-            self._group,
-            type(returned).__name__,
-            likely_argument,
-        )
+        if self._inherits_metadata and record.headers:
+            return [_with_inherited_headers(output, record) for output in outputs]
+        return outputs
 
     def _encode_outputs(self, returned: Any, record: Record, *, allows_objects: bool = True) -> list[Output]:
         """Convert a return value without a serializer. A bare value inherits the input record's key.
@@ -280,7 +246,13 @@ class Converter:
 
         if isinstance(returned, list | tuple | Iterator):
             # A tuple could be meant as a key and a value, so it must not silently become two records.
-            elements_may_be_objects = allows_objects and not isinstance(returned, tuple)
+            is_tuple = isinstance(returned, tuple)
+            if is_tuple and _may_be_key_and_value(returned):
+                raise InvalidReturnValue(
+                    "a tuple that could be a key and a value: return raftlog.Output(value, key) for one "
+                    "record, or a list for two"
+                )
+            elements_may_be_objects = allows_objects and not is_tuple
             return [
                 output
                 for element in returned
@@ -418,12 +390,9 @@ class Converter:
         return self.convert(returned, record)
 
 
-def _with_inherited_metadata(output: Output, record: Record) -> Output:
-    """Give an output the timestamp and the headers of its input, except where it has its own."""
-    headers = own = output.headers
-    if record.headers:
-        replaced = _NOT_INHERITED.union(name for name, _ in own)
-        inherited = [(name, value) for name, value in record.headers if name not in replaced]
-        headers = (*inherited, *own)
-    at = record.timestamp_ms if output.timestamp_ms is None else output.timestamp_ms
-    return Output(output.value, output.key, output.topic, headers, output.partition, at)
+def _with_inherited_headers(output: Output, record: Record) -> Output:
+    """Give an output the headers of its input, except those that it has itself."""
+    replaced = _NOT_INHERITED.union(name for name, _ in output.headers)
+    inherited = [(name, value) for name, value in record.headers if name not in replaced]
+    headers = (*inherited, *output.headers)
+    return Output(output.value, output.key, output.topic, headers, output.partition, output.timestamp_ms)

@@ -26,12 +26,13 @@ from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
-from raftlog.util.units import timestamp_unit_warning
 
 log = logging.getLogger("raftlog.client")
 
 AHEAD_MS: Final = 60_000
 """A record is invalid if its event time is more than this far ahead of the worker's clock."""
+_SECONDS: Final = range(10**8, 10**10)
+"""The years 1973 to 2286 in seconds. As milliseconds, these times would all be in early 1970."""
 RECORD_OVERHEAD_BYTES: Final = 128
 """An upper bound on what a record batch adds to the key and value of a single record."""
 
@@ -67,7 +68,7 @@ class StateCall:
         self.sink_accepts: Final = (lambda value, key: False) if sink is None else sink.sink_accepts
         self.sink: Final[Any] = sink
 
-        # With event time, an output also needs the timestamp of its record.
+        # An item's plain bytes get the timestamp of its record, which may differ from the event time.
         self._passes_bytes_unchanged = converter.passes_bytes_unchanged and config.event_time is None
         self._event_time = config.event_time
         self._regrouped_topics = work.regrouped
@@ -86,7 +87,6 @@ class StateCall:
         output.
         """
 
-        self._has_checked_unit = False
         self._has_checked_speed = False
         self._has_slots = isinstance(function, Operator)
 
@@ -165,15 +165,13 @@ class StateCall:
                 error.hint = _hint_for_table_without_times()
             raise
 
-        if not self._has_checked_unit:
-            self._has_checked_unit = True
-            self._warn_if_unit_seems_wrong(at)
+        if at in _SECONDS:
+            raise InvalidField(
+                f"the timestamp function must return milliseconds since the epoch, but {at} seems to be in "
+                "seconds",
+                hint="multiply it by 1000",
+            )
         return at
-
-    def _warn_if_unit_seems_wrong(self, at: int) -> None:
-        """Warn if the timestamp function's first result does not look like milliseconds."""
-        if warning := timestamp_unit_warning(at):
-            log.warning("group %s: the timestamp function's result %s", self.work.group, warning)
 
     def _is_table(self, topic: str) -> bool:
         position = self.operator.table_input
@@ -259,14 +257,13 @@ class StateCall:
             return returned
         # The usual case, so it takes a shortcut.
         if type(returned) is bytes and self.converter.passes_bytes_unchanged:
-            time = None if self._event_time is None else record.timestamp_ms
-            return Effect((Output(returned, record.key, None, (), None, time),))
+            return Effect((Output(returned, record.key, None, (), None, max(record.timestamp_ms, -1)),))
 
         outputs = self.converter.outputs_of(returned, record)
         if self._event_time is None:
             return Effect(outputs)
 
-        # With event time, an output without a timestamp of its own inherits the time of its record.
+        # An output without a timestamp inherits the event time, which its item's record may not have.
         at = record.timestamp_ms
         return Effect(
             Output(output.value, output.key, output.topic, output.headers, output.partition, at)

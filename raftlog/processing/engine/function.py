@@ -29,23 +29,22 @@ class PlainFunction(Operator):
     """Calls a function that has event time but no state.
 
     Args:
-        forwards: whether the outputs go to another stage. If so, late records are processed too, because only
-            the next stage knows whether a record is too late for its windows.
+        skips_late: whether a late record goes to the topic for late records instead of to the function.
     """
 
     identity = NO_STATE
     advances_first = True
     timers_have_outputs = False
 
-    def __init__(self, function: Callable[..., Any], *, forwards: bool) -> None:
+    def __init__(self, function: Callable[..., Any], *, skips_late: bool) -> None:
         self._function = function
-        self._forwards = forwards
+        self._skips_late = skips_late
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Call the function, unless the record is late."""
         if type(self._function) is CopyRecord:
             return self._function(record, scope.deserialized)
-        if not self._forwards and _is_late(scope, record):
+        if self._skips_late and scope.part.is_late(record, record.timestamp_ms):
             return LATE
         return self._function(scope.deserialized(record))
 
@@ -76,20 +75,20 @@ class KeyedFunction(Operator):
     Args:
         function: the user's function.
         state: the setting ``state``.
-        has_event_time: whether records can be late.
+        skips_late: as in :class:`PlainFunction`.
     """
 
     identity = FUNCTION
     advances_first = True
 
-    def __init__(self, function: Callable[..., Any], state: State, *, has_event_time: bool) -> None:
+    def __init__(self, function: Callable[..., Any], state: State, *, skips_late: bool) -> None:
         self.timers_have_outputs = state.on_timer is not None
         self._function = function
         self._on_timer = state.on_timer
         serde = values.serde_for(state.serde)
         self._encode = serde.serialize
         self._decode = serde.deserialize
-        self._has_event_time = has_event_time
+        self._skips_late = skips_late
 
     def on_record(self, scope: Scope, record: Record) -> Any:
         """Call the function, unless the record is late, and store the state that it leaves.
@@ -97,7 +96,7 @@ class KeyedFunction(Operator):
         The function may be a generator, so its outputs are collected before its state is read back and
         stored.
         """
-        if self._has_event_time and _is_late(scope, record):
+        if self._skips_late and scope.part.is_late(record, record.timestamp_ms):
             return LATE
 
         # An entry is the timer's digits, a space and the value. Either part may be missing. It is decoded
@@ -181,14 +180,13 @@ def operator_for(work: Work, function: Callable[..., Any]) -> Operator:
     if isinstance(work.operator, Operator):
         return work.operator
     time = work.config.event_time
-    if work.config.state is None:
-        return PlainFunction(function, forwards=time is not None and time.forward)
-    return KeyedFunction(function, work.config.state, has_event_time=time is not None)
-
-
-def _is_late(scope: Scope, record: Record) -> bool:
-    at = record.timestamp_ms
-    return at < scope.watermark or at < scope.part.input_of(record.topic).clock.watermark
+    state = work.config.state
+    if state is None:
+        # If the outputs go to another stage, only that stage knows whether a record is too late.
+        return PlainFunction(function, skips_late=time is not None and not (time.forward or work.drains))
+    # A drain skips no record. With ``on_timer``, the step stops at a late one before it gets here.
+    takes_all = work.drains and state.on_timer is None
+    return KeyedFunction(function, state, skips_late=time is not None and not takes_all)
 
 
 def _clamp_to_watermark(timer: int, scope: Scope) -> int:

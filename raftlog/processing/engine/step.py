@@ -118,6 +118,9 @@ class Step:
 
         self._late_topic = late_topic_of(call.work.pipeline)
         self._has_state = config.state is not None
+        self._stops_at_late = (
+            call.work.drains and config.state is not None and config.state.on_timer is not None
+        )
         self._event_time = time = config.event_time
         self.extracts_time: Final = time is not None and time.timestamp is not None
 
@@ -475,6 +478,10 @@ class Step:
             # first.
             part.note_time(source, at, is_far_ahead)
             if part.store.first_timer(part.watermark) is not None:
+                return False
+            if self._stops_at_late and not source.retried_count and part.is_late(item.record, at):
+                # The timers that this record would have changed have fired, so the drain cannot count it.
+                part.fatal_record = msgspec.structs.replace(item.record, timestamp_ms=at)
                 return False
             self._call(part, item, at)
             if item.kind == "late":

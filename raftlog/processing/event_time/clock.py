@@ -26,8 +26,10 @@ from raftlog.processing.stored_state.layout import Forwarded, InputProgress
 from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.lazy_numpy import np
 
-JUMP_MS: Final = 3_600_000
-"""A record that is more than this far ahead of the records before it may be an outlier."""
+JUMP_MS: Final = 60_000
+"""A record that is more than this far ahead of the records before it may be an outlier. A live run tolerates
+the same distance from the worker's clock (``AHEAD_MS``).
+"""
 
 
 def highest(watermarks: Iterable[int | None]) -> int:
@@ -59,6 +61,7 @@ class InputClock:
         idle_after_ms: the ``idle`` timeout, or None if silence does not advance this watermark.
         silence_bound: see :attr:`Work.silence_bound`.
         replay_batch: the stage's ``batch_records`` if the input needs a :class:`Replay`, and otherwise 0.
+        is_held: whether the watermark stays where it is until the input ends, as for a window in a drain.
     """
 
     def __init__(
@@ -67,10 +70,10 @@ class InputClock:
         idle_after_ms: int | None,
         silence_bound: Callable[[int], int] | None = None,
         replay_batch: int = 0,
+        *,
+        is_held: bool = False,
     ) -> None:
-        # ``replay_batch`` is the stage's ``batch_records`` if the input's position must be tracked while it
-        # replays a backlog, and otherwise 0. ``silence_bound`` takes the newest event time, and returns how
-        # far silence may advance the watermark.
+        self.is_held: Final = is_held
         self._replay_batch: Final = replay_batch
         self._silence_bound: Final = silence_bound
         self.lateness_ms: Final = lateness_ms
@@ -188,7 +191,7 @@ class InputClock:
     def ordinary_time_max(self) -> int:
         """The highest time that the next record can have without being a possible outlier."""
         # The records of a join's table are not in time order during its initial load.
-        if self.lateness_ms is None or self.load_until:
+        if self.lateness_ms is None or self.load_until or self.is_held:
             return FOREVER
         return self.watermark + self.lateness_ms + JUMP_MS
 
@@ -204,7 +207,7 @@ class InputClock:
         if self.replay is not None:
             self.replay.times.append(at)
 
-        if is_outlier or self.lateness_ms is None:
+        if is_outlier or self.lateness_ms is None or self.is_held:
             return False
         # Cap the time at the worker's clock, so that a producer with a fast clock cannot advance the
         # watermark and make other producers' records late.
@@ -244,7 +247,7 @@ class InputClock:
         is_valid = (times >= 0) & (times <= time_max)
         times = times if is_valid.all() else times[: is_valid.argmin()]
         watermarks = np.full(len(times), self.watermark)
-        if self.lateness_ms is None:
+        if self.lateness_ms is None or self.is_held:
             return watermarks
 
         newest = np.minimum(np.maximum.accumulate(times[:-1]), min(wall_ms, self.ceiling_ms))
@@ -457,7 +460,9 @@ class InputClock:
         """
         if self.upstream is not None and self.upstream.watermarks:
             marks = [NEVER if mark is None else mark for mark in self.upstream.marks]
-            self.advance_to(combined(marks, [self._idle_limit], confirmed))
+            watermark = combined(marks, [self._idle_limit], confirmed)
+            if watermark == FOREVER or not self.is_held:
+                self.advance_to(watermark)
 
     @property
     def has_upstream_ended(self) -> bool:

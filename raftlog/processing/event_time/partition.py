@@ -36,6 +36,7 @@ class OperatorTraits(Protocol):
 
     newest_format: int
     is_ordered: bool
+    advances_first: bool
     output_delay_ms: int
     timers_have_outputs: bool
     table_input: int | None
@@ -80,9 +81,14 @@ class Promise(NamedTuple):
         return limit
 
 
-def _clock_for(work: Work, topic: str) -> InputClock:
+def _clock_for(work: Work, topic: str, operator: OperatorTraits) -> InputClock:
+    # A drain has its whole input, so windows and joins wait for all of it, and find no record late. The
+    # watermark of a user's function still advances, because its timers must fire between the records.
+    is_held = work.drains and not operator.advances_first
     if (time := work.config.event_time) is None or topic in work.regrouped:
-        return InputClock(None, None)
+        return InputClock(None, None, is_held=is_held)
+    if is_held:
+        return InputClock(time.lateness_ms, None, is_held=True)
     bound = None if work.silence_bound is None else SilenceBound(*work.silence_bound)
     # An input needs a position if it may have to wait, and if the records behind its own watermark may still
     # count. A stage with state and one input finds those records late in any order of reading.
@@ -103,7 +109,7 @@ class PartitionState:
             Input(
                 TopicPartition(name, index),
                 saved.inputs[name],
-                _clock_for(work, name),
+                _clock_for(work, name, operator),
                 is_regrouped=name in work.regrouped,
                 is_lazy=operator.parses_runs(work),
             )
@@ -147,8 +153,8 @@ class PartitionState:
         self.fatal_record: Record | None = None
         """A record at which the worker must stop with an error, or None.
 
-        Either the record arrived after ``until="drain"`` had closed all windows, or it shows that a second
-        upstream stage writes to the same topic.
+        The record may be too late for ``until="drain"``, or show that a second upstream stage writes to the
+        same topic.
         """
 
         self.has_backlog = False
@@ -200,6 +206,10 @@ class PartitionState:
     def newest(self) -> int:
         """The highest event time so far."""
         return max(source.clock.newest for source in self.inputs)
+
+    def is_late(self, record: Record, at: int) -> bool:
+        """Return whether a record with this time is behind the watermark of the partition or of its input."""
+        return at < self.watermark or at < self.input_of(record.topic).clock.watermark
 
     @property
     def position(self) -> int:

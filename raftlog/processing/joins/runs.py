@@ -101,8 +101,10 @@ class JoinRun:
             next_times[LEFT] = FOREVER
         # Advancing the watermark for each record would be slow, so ``ceiling`` is only an upper bound on it.
         ceiling = max(part.watermark, 0)
+        clocks = [source.clock for source in inputs]
         lateness_ms = min(
-            (each.clock.lateness_ms for each in inputs if each.clock.lateness_ms is not None), default=FOREVER
+            (clock.lateness_ms for clock in clocks if clock.lateness_ms is not None and not clock.is_held),
+            default=FOREVER,
         )
 
         while self._room > 0 and not step.is_cut_short:

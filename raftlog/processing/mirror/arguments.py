@@ -33,7 +33,7 @@ class Mirror:
         """Return a new client for Kafka, which connects at its first use."""
         with importing("Log.mirror", "mirror"):
             from raftlog.processing.mirror.librdkafka import LibrdkafkaClient
-        return LibrdkafkaClient(self.kafka, self.source, mirror_group(self.topic))
+        return LibrdkafkaClient(self.kafka, self.source, mirror_group(self.topic), self.accept)
 
 
 def plan_mirror(

@@ -8,7 +8,6 @@ admin client is created only if a partition's leader does not respond, and does 
 from __future__ import annotations
 
 import concurrent.futures
-import logging
 import operator
 import re
 import threading
@@ -35,6 +34,7 @@ from raftlog.errors import (
     AuthenticationFailed,
     ConfigError,
     ConnectionLost,
+    InvalidRecord,
     PermissionDenied,
     RaftlogError,
     UnknownTopic,
@@ -47,8 +47,6 @@ from raftlog.processing.mirror.client_settings import (
     without_secrets,
 )
 from raftlog.processing.mirror.kafka_client import Cursor, Fetched, InvalidOffset, KafkaTopic, OffsetQuery
-
-log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 
@@ -67,6 +65,7 @@ _POLL_RECORDS: Final = 500
 _CALLBACK_INTERVAL_S: Final = 0.1
 _TRUNCATED_TO: Final = re.compile(r"broker end offset is (-?\d+)")
 """librdkafka reports where a partition was truncated only in the text of its error."""
+_INVALID_HEADERS: Final = "invalid-headers"
 _NO_TOPIC_ID: Final = "A" * 22
 _UNREACHABLE: Final = (KafkaError._TIMED_OUT, KafkaError._TIMED_OUT_QUEUE, KafkaError._TRANSPORT)
 _admin: Final[Any] = kafka_admin
@@ -237,14 +236,13 @@ def _offset_spec(at: OffsetQuery) -> Any:
 class LibrdkafkaClient:
     """A client for one topic of a real Kafka. ``KafkaClient`` documents its methods."""
 
-    def __init__(self, settings: KafkaSettings, topic: str, group: str) -> None:
+    def __init__(self, settings: KafkaSettings, topic: str, group: str, accept: str | None) -> None:
         self._topic = topic
-        self._group = group
         self._admin = _Handle(partial(_create_admin, _HUNG_S), settings, topic, group)
         self._patient_admin = _Handle(partial(_create_admin, TIMEOUT_S), settings, topic, group)
         self._consumer = _Handle(Consumer, settings, topic, group)
         self._cursors: dict[int, Cursor] = {}
-        self._has_warned_of_headers = False
+        self._drops_invalid_headers = accept == _INVALID_HEADERS
 
     async def _request(self, send: Callable[[Any], Mapping[Any, Any]]) -> Any:
         """Send an admin request about the topic, and return the response."""
@@ -392,7 +390,9 @@ class LibrdkafkaClient:
                 headers = operator.call(message.headers)
             except UnicodeDecodeError, SystemError:
                 headers = None
-                self._warn_of_headers(message)
+                if not self._drops_invalid_headers:
+                    fetched.failure = self._header_error(message)
+                    continue
 
             key = message.key()
             value = message.value()
@@ -417,17 +417,12 @@ class LibrdkafkaClient:
         else:
             fetched.failure = self._consumer.translate(error)
 
-    def _warn_of_headers(self, message: Any) -> None:
-        if not self._has_warned_of_headers:
-            self._has_warned_of_headers = True
-            log.warning(
-                "group %s: Kafka's record %s[%d] offset %d has a header whose name is not UTF-8. Such "
-                "records are copied without their headers",
-                self._group,
-                self._topic,
-                message.partition(),
-                message.offset(),
-            )
+    def _header_error(self, message: Any) -> InvalidRecord:
+        return InvalidRecord(
+            f"Kafka's record {self._topic}[{message.partition()}] offset {message.offset()} has a header "
+            "whose name is not UTF-8",
+            hint=f"to copy such records without headers, pass accept={_INVALID_HEADERS!r} to log.mirror",
+        )
 
     def close(self) -> None:
         self._admin.close()

@@ -155,6 +155,15 @@ class Advice:
             f"or, to process all records again, {replay}; {REPLAY_EFFECTS}",
         )
 
+    def late_for_timers(self, record: Record, by_ms: int) -> StateMismatch:
+        """Build the error for a record that a drain cannot count, because later timers may have fired."""
+        return StateMismatch(
+            f"the drain of group {self._group} would miss offset {record.offset} of "
+            f"{record.topic}[{record.partition}], which is {by_ms} ms behind the watermark of its timers",
+            hint="to leave out the late records, run once with until='end' before the drain; to count them, "
+            f"pass a lateness that covers the input's disorder, and {self._start_afresh()}",
+        )
+
     def offsets_behind(self, place: TopicPartition, committed: int, stored: int) -> StateMismatch:
         """Build the error for offsets that were moved back."""
         if self._work.stages:

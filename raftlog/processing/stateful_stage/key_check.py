@@ -1,7 +1,8 @@
 """Checks on a sample of records that equal keys arrive in the same partition, as keyed state requires.
 
 A worker sees only its own partitions, so it checks whether their keys match the hash functions that Kafka's
-clients use for partitioning. If all topics use a custom partitioner, the check reports nothing.
+clients use for partitioning. It stops on proof that keys do not meet. A mere suspicion is only reported,
+because a program may write a few keys to partitions of its choice, or copy a table to every partition.
 """
 
 from __future__ import annotations
@@ -10,10 +11,11 @@ import logging
 import math
 import zlib
 from collections.abc import Callable, Collection
-from itertools import permutations
+from itertools import combinations, permutations
 from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
+from raftlog.errors import ConfigError
 from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.partitioner import murmur2
 from raftlog.record.state_records import REPLAY_EFFECTS
@@ -27,12 +29,15 @@ partitioner.
 """
 _RECORDS_MAX: Final = 256
 """The maximum number of records that are sampled from each topic every ``ROUND_S`` seconds."""
-_RECORDS_PER_POLL: Final = 48
+_RECORDS_PER_POLL: Final = 64
 _KEY_BYTES_MAX: Final = 256
 _KEYS_MIN: Final = 32
-"""The number of sampled keys needed to conclude which partitioner a topic uses. With two partitions, the
-chance of a false match is one in four billion.
+"""The number of sampled keys needed to conclude which partitioner a topic with two partitions uses. The
+chance of a false match is then one in four billion. With more partitions, fewer keys give the same certainty.
 """
+_REMEDY: Final = (
+    f"pass raftlog.regroup(topic) in place of each source topic, and rewind the group; {REPLAY_EFFECTS}"
+)
 
 # These are the indexes into ``_Sample.hashes``.
 _MURMUR2: Final = 0
@@ -49,7 +54,8 @@ class _Sample(NamedTuple):
 class KeyCheck:
     """Samples a worker's keys to detect whether equal keys arrive in different partitions.
 
-    The first time that it detects this, it logs a warning and calls ``on_found``.
+    Args:
+        on_found: called at the first sign of that.
     """
 
     def __init__(self, work: Work, on_found: Callable[[], None]) -> None:
@@ -58,11 +64,17 @@ class KeyCheck:
         self._is_active = work.config.state is not None
         self._samples: dict[str, dict[bytes, _Sample]] = {}
         self._samples_left: dict[str, int] = {}
+        self._topics_with_split_keys: set[str] = set()
+        """The topics in which one key was seen in two partitions."""
+        self._is_reported = False
         self._round_ends_at = -math.inf
 
     def sample(self, records: list[Record] | LazyRecords, partitions: int, now: float) -> None:
         """Sample the keys of these records, which all come from one partition. ``partitions`` is the topic's
         partition count.
+
+        Raises:
+            ConfigError: the samples prove that equal keys do not meet.
         """
         if not self._is_active or partitions == 1 or not records:
             return
@@ -74,17 +86,25 @@ class KeyCheck:
         if self._samples_left[topic] <= 0:
             return
 
-        count_before = len(self._samples[topic])
+        known_before = len(self._samples[topic]), len(self._topics_with_split_keys)
         self._add_samples(topic, records)
-        if len(self._samples[topic]) == count_before:
+        if known_before == (len(self._samples[topic]), len(self._topics_with_split_keys)):
             return
 
-        # Check whether two sources place keys differently, or whether this topic has gained partitions.
-        problem = self._find_partitioner_mismatch(partitions) or self._find_added_partitions(
-            topic, partitions
-        )
-        if problem:
-            self._report(problem)
+        growth = self._find_added_partitions(topic, partitions)
+        is_growth_proven = growth is not None and topic in self._topics_with_split_keys
+        if proof := (growth if is_growth_proven else self._prove_mismatch(partitions)):
+            self._on_found()
+            raise ConfigError(f"equal keys do not meet in group {self._work.group}: {proof}", hint=_REMEDY)
+        if not self._is_reported and (suspicion := growth or self._suspect_mismatch(partitions)):
+            self._is_reported = True
+            self._on_found()
+            log.warning(
+                "group %s: equal keys may not meet, because %s. If so, %s",
+                self._work.group,
+                suspicion,
+                _REMEDY,
+            )
 
     def _add_samples(self, topic: str, records: list[Record] | LazyRecords) -> None:
         """Remember the partitions and hashes of a few evenly spaced keys."""
@@ -92,8 +112,12 @@ class KeyCheck:
         stride = math.ceil(len(records) / _RECORDS_PER_POLL)
         for record in map(records.__getitem__, range(0, len(records), stride)):
             self._samples_left[topic] -= 1
-            if (key := record.key) and len(key) <= _KEY_BYTES_MAX and key not in samples:
+            if not (key := record.key) or len(key) > _KEY_BYTES_MAX:
+                continue
+            if key not in samples:
                 samples[key] = _Sample(record.partition, (murmur2(key) & 0x7FFFFFFF, zlib.crc32(key)))
+            elif samples[key].partition != record.partition:
+                self._topics_with_split_keys.add(topic)
 
     def _begin_round(self, now: float) -> None:
         """Discard the samples, so that a change of the producers' partitioner is noticed."""
@@ -101,32 +125,36 @@ class KeyCheck:
         self._samples = {name: {} for name in self._work.source}
         self._samples_left = dict.fromkeys(self._work.source, _RECORDS_MAX)
 
-    def _report(self, problem: str) -> None:
-        """Warn that equal keys arrive in different partitions, and stop sampling."""
-        self._is_active = False
-        self._samples = {}
-        log.warning(
-            "group %s: equal keys do not meet, so the results are incomplete: %s. Pass "
-            "raftlog.regroup(topic) in place of each source topic, and rewind the group; %s",
-            self._work.group,
-            problem,
-            REPLAY_EFFECTS,
-        )
-        self._on_found()
-
-    def _find_partitioner_mismatch(self, count: int) -> str | None:
-        """Return a message if two source topics put the same key in different partitions, or else None."""
-        for (name, samples), (other_name, others) in permutations(self._samples.items(), 2):
-            # Find the hash functions that explain the first topic's partitions, and test them on the other
-            # topic.
+    def _prove_mismatch(self, count: int) -> str | None:
+        """Return a message if two source topics certainly put equal keys in different partitions."""
+        for (name, samples), (other_name, others) in combinations(self._samples.items(), 2):
             kinds = self._known_hashes(name, count)
-            if kinds and not any(_follow(others, kind, count) for kind in kinds):
+            other_kinds = self._known_hashes(other_name, count)
+            if kinds and other_kinds and set(kinds).isdisjoint(other_kinds):
                 return f"the producers of {name!r} and {other_name!r} choose partitions differently"
 
             shared = samples.keys() & others.keys()
             misplaced_count = sum(samples[key].partition != others[key].partition for key in shared)
-            if len(shared) > 2 and 2 * misplaced_count > len(shared):
+            are_misplaced = len(shared) > 2 and 2 * misplaced_count > len(shared)
+            if (
+                are_misplaced
+                and self._has_one_place_for_each_key(name)
+                and self._has_one_place_for_each_key(other_name)
+            ):
                 return f"{name!r} and {other_name!r} have the same keys in different partitions"
+        return None
+
+    def _has_one_place_for_each_key(self, topic: str) -> bool:
+        """Return whether several partitions were sampled, and none repeats the keys of another."""
+        partitions = {sample.partition for sample in self._samples[topic].values()}
+        return len(partitions) > 1 and topic not in self._topics_with_split_keys
+
+    def _suspect_mismatch(self, count: int) -> str | None:
+        """Return a message if one source follows a known hash function, and some keys of another do not."""
+        for name, other_name in permutations(self._samples, 2):
+            kinds = self._known_hashes(name, count)
+            if kinds and not any(_follow(self._samples[other_name], kind, count) for kind in kinds):
+                return f"some keys of {other_name!r} are not where the producers of {name!r} would put them"
         return None
 
     def _known_hashes(self, topic: str, count: int) -> list[int]:
@@ -138,7 +166,7 @@ class KeyCheck:
         kinds = [kind for kind in (_MURMUR2, _CRC32) if _follow(samples, kind, count)]
         if topic in self._work.regrouped and _MURMUR2 in kinds:
             return [_MURMUR2]
-        return kinds if len(samples) >= _KEYS_MIN else []
+        return kinds if len(samples) * math.log2(count) >= _KEYS_MIN else []
 
     def _find_added_partitions(self, topic: str, count: int) -> str | None:
         """Return a message if the sampled keys show that partitions were added to the topic, and otherwise
@@ -152,8 +180,8 @@ class KeyCheck:
             misplaced = [sample for sample in samples if sample.hashes[kind] % count != sample.partition]
             if not misplaced:
                 return None
-            if (former := _former_count(samples, misplaced, kind, count)) is not None:
-                return f"{topic!r} has records from when it had {former} partitions instead of {count}"
+            if _former_count(samples, misplaced, kind, count) is not None:
+                return f"{topic!r} has records from when it had fewer than {count} partitions"
         return None
 
 

@@ -214,10 +214,13 @@ class StateSource:
     def _error_for_fatal_record(self, part: PartitionState, record: Record) -> StateMismatch:
         """Return the error for a record at which a step has had to stop.
 
-        The record is an unusable block, holds the watermarks of a second stage, or has arrived after a drain.
+        The record is an unusable block, holds the watermarks of a second stage, or is too late for a drain.
         """
         if part.watermark < FOREVER and (header := block_header_in(record)):
             return self._state_topic.advice.unusable_block(record, header)
+        if part.watermark < FOREVER and not is_watermark(record):
+            watermark = max(part.watermark, part.input_of(record.topic).clock.watermark)
+            return self._state_topic.advice.late_for_timers(record, watermark - record.timestamp_ms)
         if not is_watermark(record):
             return self._state_topic.advice.drained(record)
         first_writer = part.input_of(record.topic).clock.upstream

@@ -42,7 +42,7 @@ class Exchange(PlainFunction):
     """The operator of a ``regroup`` whose only reader is this window."""
 
     def __init__(self, function: CopyRecord, window: NamedFixedWindows) -> None:
-        super().__init__(function, forwards=True)
+        super().__init__(function, skips_late=False)
         self.window_identity = window.identity
         self._key_fields = function.fields
         self._window = window

@@ -281,6 +281,8 @@ class AioPipelineProcessing(AioProcessing):
     async def wait(self, timeout: float | None = None) -> ProcessStats:
         """Wait until all stages have ended. See :meth:`raftlog.Processing.wait`."""
         await asyncio.wait([self._driving], timeout=timeout)
+        if self._superseded is not None:
+            raise self._superseded
         if not self._driving.done():
             raise not_ended(timeout)
         return await self._outcome(AioProcessing.wait)

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 from typing import Final
 
-from raftlog.client.work.registry import register
+from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.work.registry import Registration
 from raftlog.processing.planning.stages import PlannedStage
 
 _CODE_SETTINGS: Final = (
@@ -18,12 +19,13 @@ _CODE_SETTINGS: Final = (
 )
 
 
-def register_processor(
-    handle: object,
-    cluster_id: str,
-    stages: Sequence[PlannedStage],
-    loop: asyncio.AbstractEventLoop | None = None,
-) -> None:
-    """Remember a processor that has just started, and warn if its group is still running with other code."""
-    code = [(function, *(getattr(work.config, name) for name in _CODE_SETTINGS)) for work, function in stages]
-    register(handle, cluster_id, group=stages[-1].work.group, queue=None, code=code, loop=loop)
+def registration_of(
+    cluster: ClusterClient, stages: Sequence[PlannedStage], loop: asyncio.AbstractEventLoop | None = None
+) -> Registration:
+    """Describe a processor that is about to start."""
+    code = [
+        (function, work.sink, *(getattr(work.config, name) for name in _CODE_SETTINGS))
+        for work, function in stages
+    ]
+    sources = {topic for work, _ in stages for topic in work.source if topic not in work.regrouped}
+    return Registration.of(cluster, stages[-1].work.group, sources, code, loop=loop)

@@ -72,7 +72,9 @@ def results_of_raftlog(case: Case) -> Results:
         with log.producer() as producer:
             for event in later:
                 event.send(producer, sources)
-        stats = log.process(sources, "out", "g", case.function(), until="drain", event_time=time).wait()
+        # A drain finds no record late, so it only closes what is left.
+        stats = log.process(sources, "out", "g", case.function(), until="end", event_time=time).wait()
+        log.process(sources, "out", "g", case.function(), until="drain", event_time=time).wait()
         # The results of Flink's SQL joins have no timestamps.
         found = results_in(log, "out", with_pair_times=(case.kind, case.how) == ("interval", "inner"))
         with log.consumer("g.late") as consumer:
@@ -89,9 +91,8 @@ def results_of_raftlog(case: Case) -> Results:
 def test_results_and_late_records_equal_those_of_flink(
     name: str, flink_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if name == "as-of-weather":
-        # The weather is hours out of order, so some rows are outliers, which advance only Flink's watermark.
-        monkeypatch.setattr("raftlog.processing.event_time.clock.JUMP_MS", 2**50)
+    # Some records are far enough ahead to be outliers, which advance only Flink's watermark.
+    monkeypatch.setattr("raftlog.processing.event_time.clock.JUMP_MS", 2**50)
     expected = results_of_flink(flink_folder / f"{name}.out", CASES[name])
     kinds = Counter(row[0] for row in expected.elements())
     print(f"{name}: {len(CASES[name].events())} records, {dict(kinds)}")

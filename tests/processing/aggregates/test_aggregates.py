@@ -268,11 +268,12 @@ def test_regrouped_records_keep_the_time_from_their_field():
         ]
 
 
-def test_a_timestamp_function_that_returns_seconds_causes_one_warning(caplog):
-    driver = ProcessDriver(SUM, event_time=EventTime(0, lambda _: 1_700_000_000))
-    for _ in range(2):
-        driver.send(encoded(0, 1), b"k")
-    assert caplog.text.count("1700000000 looks like seconds") == 1
+def test_a_timestamp_function_must_not_return_seconds():
+    driver = ProcessDriver(SUM, event_time=EventTime(0, lambda record: record.json()["x"]))
+    for at in (5, 1_600_000_000_000):
+        driver.send(encoded(0, at), b"k")
+    with pytest.raises(InvalidField, match=r"1600000000 seems to be in seconds.*multiply it by 1000"):
+        driver.send(encoded(0, 1_600_000_000), b"k")
 
 
 @pytest.mark.slow

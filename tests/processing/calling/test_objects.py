@@ -84,7 +84,7 @@ def test_the_error_for_an_object_names_its_own_type(world, made, name):
 
 @pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("inherits", [True, False])
-def test_outputs_inherit_metadata_only_on_request(inherits):
+def test_outputs_inherit_headers_only_on_request(inherits):
     async def write(log):
         async with log.producer() as producer:
             headers = [("trace", b"1"), ("model", b"old"), ("task.id", b"7")]
@@ -95,7 +95,7 @@ def test_outputs_inherit_metadata_only_on_request(inherits):
         own = Output(b"own", headers={"model": b"new"}, timestamp_ms=99)
         world.process(lambda record: [b"plain", own], inherit_metadata=inherits)
         plain, other = world.records()
-    assert (plain.timestamp_ms == 1234) == inherits
+    assert plain.timestamp_ms == 1234
     assert plain.headers == ((("trace", b"1"), ("model", b"old")) if inherits else ())
     assert other.timestamp_ms == 99
     assert other.headers == ((("trace", b"1"), ("model", b"new")) if inherits else (("model", b"new"),))

@@ -4,7 +4,9 @@ import random
 
 import pytest
 
+from raftlog import EventTime, State, windows
 from raftlog.processing.stored_state.timers import TimerQueue
+from raftlog.testing import ProcessDriver
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -26,3 +28,22 @@ def test_timers_leave_in_order_however_they_are_added_and_removed(seed):
             del expected[: len(due)]
         expected.sort()
         assert (list(queue), queue.count) == (expected, len(expected))
+
+
+def test_a_tuple_in_the_state_equals_the_one_that_was_stored():
+    def on_move(record, state):
+        has_moved = state.value != (1, 2)
+        state.value = 1, 2
+        return "moved" if has_moved else None
+
+    driver = ProcessDriver(on_move, state=State())
+    assert [len(driver.send(b"", b"truck")) for _ in range(3)] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("step", ["1s", "500ms"])
+def test_a_window_keeps_a_tuple_as_its_aggregate(step):
+    window = windows.hopping("1s", step, lambda seen, record: (*seen, type(seen).__name__), ())
+    driver = ProcessDriver(window, event_time=EventTime(0))
+    for at in (1000, 1001):
+        driver.send(b"", b"k", timestamp_ms=at)
+    assert {tuple(each.json()["value"]) for each in driver.drain()} == {("tuple", "tuple")}

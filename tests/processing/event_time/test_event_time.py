@@ -432,7 +432,7 @@ def test_timers_cannot_change_their_clock(stages, before, after, problem):
 def test_a_partition_without_timers_does_not_change_its_clock_alone(stages):
     async def check_partition_0(log):
         work = describe_work("in", "out", "g", expire, None, {"state": State()})
-        topic = StateTopic(log._connected(), work, KeyedFunction(expire, State(), has_event_time=False))
+        topic = StateTopic(log._connected(), work, KeyedFunction(expire, State(), skips_late=False))
         await topic.open()
         await topic._check_timers(await topic.last_progress(0), Store())
 

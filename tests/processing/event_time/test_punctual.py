@@ -203,7 +203,7 @@ def test_a_fast_clock_makes_no_other_record_late(window):
         pytest.param([0, DAY, 1, 2, 3, 4], 0, 4, id="outlier"),
         pytest.param([DAY, 1], 0, 1, id="first record"),
         pytest.param([0, DAY, 99 * YEAR, 1], 0, 1, id="invalid successor"),
-        pytest.param([0, HOUR, 0], 1, HOUR, id="only an hour"),
+        pytest.param([0, 60_000, 0], 1, 60_000, id="only a minute"),
         pytest.param([0, DAY, 2 * DAY, 3 * DAY], 0, 3 * DAY, id="sparse"),
         pytest.param([0, DAY, 1, DAY + 1], 1, DAY + 1, id="straggler"),
     ],
@@ -226,7 +226,7 @@ def test_looking_ahead_extracts_each_time_once(world):
         return int(record.value)
 
     calls = []
-    world.write((b"k", b"%d" % each, 0) for each in (0, DAY, 1, 2, 3, 2 * DAY, 3 * DAY))
+    world.write((b"k", b"%d" % each, 0) for each in (0, HOUR, 1, 2, 3, 2 * HOUR, 3 * HOUR))
     assert world.process(COUNT, event_time=EventTime(0, time_of), batch_records=2).late == 0
     assert calls == list(range(7))
 

@@ -1,13 +1,14 @@
-"""Readers of a topic whose mirror has not yet caught up with Kafka either wait or log a warning."""
+"""Readers of a topic whose mirror has not yet caught up with Kafka wait for it."""
 
 import asyncio
 
 import pytest
 
 from raftlog import agg, regroup, windows
-from raftlog.errors import RequestTimeout
+from raftlog.errors import IncompleteRead, RequestTimeout
 from tests.processing.event_time.event_time_kit import IDLE
 from tests.processing.mirror.mirror_kit import GROUP
+from tests.processing.stateful_stage.state_kit import read
 
 WARNING = "has not yet copied the whole topic"
 
@@ -82,13 +83,40 @@ def test_a_drain_waits_for_the_mirror(world, half_copied, source):
     assert len(world.records()) == 20
 
 
-@pytest.mark.quick_cases("records")
-@pytest.mark.parametrize("reader", ["records", "process"])
-def test_other_bounded_reads_warn_until_the_mirror_has_caught_up(world, half_copied, reader, caplog):
-    read = {"records": lambda: world.records("in"), "process": lambda: world.process(lambda it: it.value)}
-    read[reader]()
-    assert caplog.text.count(WARNING) == 1
-    half_copied.open_from = None
-    world.loop.run_for(3)
-    read[reader]()
-    assert caplog.text.count(WARNING) == 1
+async def read_all(log):
+    return len(await read(log, "in"))
+
+
+async def process_all(log):
+    return (await log.process("in", "out", "g", lambda it: it.value, until="end").wait()).records_out
+
+
+@pytest.mark.quick_cases("read_all")
+@pytest.mark.parametrize("reader", [read_all, process_all])
+def test_a_bounded_read_waits_for_the_first_copy(world, half_copied, reader):
+    async def wait(log):
+        reading = asyncio.create_task(reader(log))
+        await asyncio.sleep(3)
+        half_copied.open_from = None
+        return await reading
+
+    assert world.ask(wait) == 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader", [read_all, process_all])
+def test_a_bounded_read_names_a_mirror_that_has_stopped_halfway(world, half_copied, reader):
+    world.loop.kill("mirror")
+    with pytest.raises(IncompleteRead, match=f"{GROUP} {WARNING}") as raised:
+        world.ask(reader)
+    world.loop.run_for(30)
+    world.follow(str(raised.value))
+    assert world.ask(reader) == 1
+
+
+@pytest.mark.slow
+def test_a_bounded_read_does_not_wait_for_a_mirror_that_has_caught_up_once(world):
+    world.produce(1, [0])
+    world.copy()
+    world.kafka.is_down = True
+    assert world.ask(read_all) == 1

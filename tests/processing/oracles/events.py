@@ -99,6 +99,7 @@ class Stream:
         self.lateness_ms, self.lateness_max_ms = lateness_ms, lateness_max_ms
         self.pages = [f"p{n}" for n in range(traits.pages)] + list(MIXED_PAGES * traits.is_mixed)
         self.count = 0
+        self._watermark_max_ms = math.inf
         self._bits = Counter()
         self._has_tombstone = False
         self._newest_ms = defaultdict(lambda: -math.inf)
@@ -110,6 +111,10 @@ class Stream:
         self._newest_ms[topic, partition] = max(self._newest_ms.values(), default=-math.inf)
         self.partitions[topic] += 1
         return partition
+
+    def hold_watermarks(self) -> None:
+        """Note that only a drain will read the next events, which therefore meet no higher watermark."""
+        self._watermark_max_ms = max(self._newest_ms.values(), default=-math.inf) - self.lateness_ms
 
     def forget_watermarks(self) -> None:
         self._newest_valid_ms.clear()
@@ -176,7 +181,7 @@ class Stream:
             fields=fields,
             fault=fault,
             lowest_watermark=self._newest_valid_ms[place] - self.lateness_max_ms,
-            highest_watermark=highest,
+            highest_watermark=min(highest, self._watermark_max_ms),
         )
         self._newest_ms[place] = max(self._newest_ms[place], time_ms)
         if fault is None:

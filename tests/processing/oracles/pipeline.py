@@ -95,6 +95,7 @@ class Pipeline(StateWorld):
         """See the argument of that name in ``check_windows``."""
         self._kept: dict[str, list[Record]] = {topic: [] for topic in OUTPUTS}
         self._seen: set[tuple[str, int, int]] = set()
+        self._processed: set[Event] = set()
 
     def stream(self, rng: Any, traits: Traits, *, knows_watermarks: bool = True) -> Stream:
         """Return a stream of events that suit the program."""
@@ -118,7 +119,12 @@ class Pipeline(StateWorld):
 
     def finish(self, until: str = "end", program: Program | None = None, **settings: Any) -> Any:
         """Run a version of the program to the end of its input."""
-        return self.ask(lambda log: (program or self.program).start(log, until=until, **settings).wait())
+        if until == "drain":  # A drain does not advance the watermark before the end.
+            for event in set(self.events) - self._processed:
+                event.lowest_watermark = -math.inf
+        stats = self.ask(lambda log: (program or self.program).start(log, until=until, **settings).wait())
+        self._processed = set(self.events)
+        return stats
 
     def regroup_only(self, program: Program | None = None) -> None:
         """Run a version with a misspelt sink, so that the records wait in the internal topic."""
@@ -154,6 +160,7 @@ class Pipeline(StateWorld):
     def keep_only(self, outputs: dict[str, list[Record]] | None = None) -> None:
         """Disregard all outputs so far except these, because the pipeline has been rewound."""
         self.outputs()
+        self._processed = set()
         self._kept = {topic: list((outputs or {}).get(topic, ())) for topic in OUTPUTS}
 
     def open_windows(self) -> dict[bytes, list[dict[str, Any]]]:

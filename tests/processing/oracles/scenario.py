@@ -162,6 +162,9 @@ class Scenario:
                 action()
             self._write_backlog()
             self._stop_workers()
+            if not self.original.has_idle:
+                self.stream.hold_watermarks()
+                self._write(80, self.span_ms)
             self._finish("drain")
             self._check(is_drained=True)
         return self.totals

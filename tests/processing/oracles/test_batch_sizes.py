@@ -30,6 +30,7 @@ ROUNDED = ("sum", "mean")
 def outputs_of(program, traits):
     with Pipeline(program, partitions=1) as world:
         world.send(world.stream(Random(1), traits).take(200, PAST_MS, PAST_MS + 15_000))
+        world.finish("end")
         world.finish("drain")
         assert world.check()["results"]
         outputs = world.outputs()

@@ -71,6 +71,7 @@ def test_a_watermark_that_advances_too_early_is_noticed(kind):
         hasty = replace(world.program, lateness_ms=0)
         for start_ms in (PAST_MS, PAST_MS + 6000):
             world.send(stream.take(150, start_ms, start_ms + 6000))
-            world.finish("end" if start_ms == PAST_MS else "drain", hasty)
+            world.finish("end", hasty)
+        world.finish("drain", hasty)
         with pytest.raises(AssertionError, match="cannot be late"):
             world.check()

@@ -24,6 +24,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.processing.planning.stages import plan_stages
+from raftlog.record.partitioner import murmur2
 from raftlog.testing import ProcessDriver
 from tests.client.admin.health_kit import found_by
 from tests.processing.planning.planning_kit import BY_VALUE, NAMES, World, by_value, pair
@@ -56,22 +57,18 @@ def test_stages_are_named_after_their_first_topic_and_numbered() -> None:
     ]
 
 
-def test_stages_that_differ_only_by_position_are_told_the_names_that_keep_their_state(caplog) -> None:
-    def groups(inner=None, outer=None, last=None):
-        sources = [regroup(regroup("in", by_value, name=inner), by_value, name=outer)]
-        sources.append(regroup("in", by_value, name=last))
+def test_stages_that_differ_only_by_position_are_told_the_names_that_keep_their_state() -> None:
+    def groups(inner=None, outer=None, last=None, **settings):
+        sources = [regroup(regroup("in", keep, name=inner, **settings), keep, name=outer)]
+        sources.append(regroup("in", keep, name=last))
         return [each.work.group for each in plan_stages(sources, "out", "g", by_value, None, {})]
 
-    unnamed = groups()
-    [warning] = caplog.messages
-    assert groups(*re.findall(r"'(.+?)'", warning)) == unnamed
-    assert caplog.messages == [warning]
+    def keep(record, state=None):
+        return record
 
-
-def test_stages_with_the_same_key_field_are_not_promised_their_present_names(caplog) -> None:
-    plan_stages([regroup("in", "item"), regroup("in", "item")], "out", "g", by_value, None, {})
-    [warning] = caplog.messages
-    assert warning.endswith("Pass name= to each")
+    with pytest.raises(ConfigError, match="would swap their state") as raised:
+        groups(state=State())
+    assert groups(*re.findall(r"'(.+?)'", raised.value.hint), state=State()) == groups()
 
 
 def test_the_field_is_also_part_of_a_chosen_name() -> None:
@@ -387,31 +384,56 @@ def has_scattered_keys(world: World) -> bool:
     return any("raftlog.regroup" in each.do for each in found_by(scattered_keys, groups=[world.describe()]))
 
 
-@pytest.mark.quick_cases("plain")
-@pytest.mark.parametrize("right", ["right", regroup("right")], ids=["plain", "regrouped"])
-def test_sources_with_different_partitioners_are_reported_until_they_are_regrouped(
-    world: World, right: Any
-) -> None:
+ORDERS = [(b"order-%d" % each, b"x", 0) for each in range(100)]
+
+
+def join_orders(world: World, right: Any, group: str = "g") -> None:
+    join = joins.interval(pair, before=0, after=0, how="left")
+    world.process(join, "drain", (["in", right], "out", group), event_time=ON_TIME)
+
+
+@pytest.mark.quick_cases("crc32")
+@pytest.mark.parametrize("place", [zlib.crc32, lambda key: murmur2(key) + 1], ids=["crc32", "custom"])
+def test_a_join_stops_if_its_sources_have_different_partitioners(world: World, place: Any) -> None:
     world.create("right", 2)
-    rows = [(b"order-%d" % each, b"x", 0) for each in range(100)]
-    world.write(rows)
+    world.write(ORDERS)
     for index in range(2):
-        world.write([row for row in rows if zlib.crc32(row[0]) % 2 == index], "right", index)
-    join = joins.interval(pair, before=0, after=0)
-    world.process(join, "drain", (["in", right], "out", "g"), event_time=ON_TIME)
-    assert has_scattered_keys(world) == (right == "right") == (len(world.values()) < 100)
+        world.write([row for row in ORDERS if place(row[0]) % 2 == index], "right", index)
+    with pytest.raises(ConfigError, match=r"equal keys do not meet.*raftlog.regroup"):
+        join_orders(world, "right")
+    before = world.values()
+    assert set(before) <= {"x+x"}, "no order may be reported as unmatched"
+    join_orders(world, regroup("right"), "h")
+    assert world.values() == before + ["x+x"] * 100
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("copied", [ORDERS, [(b"note", b"x", 0)]], ids=["all", "one"])
+def test_a_join_continues_if_keys_are_copied_to_every_partition(world: World, copied: Any) -> None:
+    world.create("right", 2)
+    world.write(ORDERS)
+    for index in range(2):
+        world.write(copied, "right", index)
+    if copied is not ORDERS:
+        world.write(ORDERS, "right")
+    join_orders(world, "right")
+    assert world.values() == ["x+x"] * 100
 
 
 @pytest.mark.quick_cases("2")
 @pytest.mark.parametrize("added", [0, 2])
-def test_a_source_that_has_gained_partitions_is_reported(world: World, added: int) -> None:
+def test_a_window_stops_if_added_partitions_have_split_its_keys(world: World, added: int) -> None:
     rows = [(b"user-%d" % each, b"x", 0) for each in range(100)]
     world.write(rows)
     if added:
         world.ask(lambda log: log.add_partitions("in", added, allow_key_reorder=True))
     world.write(rows)
-    world.process(COUNT, "drain", event_time=ON_TIME)
-    assert has_scattered_keys(world) == bool(added) == (len(world.values()) > 100)
+    if added:
+        with pytest.raises(ConfigError, match="has records from when it had fewer than 4 partitions"):
+            world.process(COUNT, "drain", event_time=ON_TIME)
+        assert has_scattered_keys(world)
+    world.process(COUNT, "drain", (regroup("in") if added else "in", "out", "h"), event_time=ON_TIME)
+    assert [each[3] for each in world.windows()] == [2] * 100
 
 
 def test_a_drain_says_how_many_timers_it_has_left(world: World, caplog: pytest.LogCaptureFixture) -> None:

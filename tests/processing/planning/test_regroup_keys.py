@@ -6,7 +6,7 @@ from uuid import UUID
 import pytest
 
 from raftlog import Output, Record, State, agg, regroup, serde, windows
-from raftlog.errors import ConfigError, InvalidField, InvalidRecord, ProcessingFailed
+from raftlog.errors import ConfigError, InvalidField, InvalidRecord, ProcessingFailed, RaftlogError
 from raftlog.processing.planning.stages import plan_stages
 from tests.processing.aggregates.aggregates_kit import world
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, count
@@ -104,20 +104,52 @@ def test_a_key_function_converts_once_and_its_replacement_gets_a_warning(world, 
 
 
 @pytest.mark.quick_cases("by_shop-key")
-@pytest.mark.parametrize(("fn", "meant"), [(by_shop, "key"), (lambda _: False, "where")])
-def test_a_function_with_bare_results_gets_one_warning(world, caplog, fn, meant):
+@pytest.mark.parametrize(("fn", "meant"), [(by_shop, "key"), (lambda _: True, "where")])
+def test_a_function_with_bare_results_is_rejected(world, fn, meant):
     world.write([(b"old", SALE, 0)] * 2)
-    world.process(COUNT, "drain", (regroup("in", fn), "out", "g"), event_time=ON_TIME, **JSON)
-    assert world.windows() == [(b"old", 0, 1000, 2)]
-    assert caplog.text.count(f"regroup(source, {meant}=function)") == 1
+    with pytest.raises(RaftlogError, match="pass the function to regroup as key= or where="):
+        world.process(COUNT, "drain", (regroup("in", fn), "out", "g"), event_time=ON_TIME, **JSON)
+    world.process(COUNT, "drain", (regroup("in", **{meant: fn}), "out", "g"), event_time=ON_TIME, **JSON)
+    assert [each[3] for each in world.windows()] == [2]
 
 
-@pytest.mark.parametrize(("reader", "warnings"), [(to_cents, 2), (serde.json, 0), (None, 0)])
-def test_outputs_that_another_deserializer_reads_get_a_warning(caplog, reader, warnings):
-    source = regroup("in", by_shop, value_serializer=serde.json, value_deserializer=to_cents)
+def rekey_by_shop(sale):
+    return Output(sale.value, by_shop(sale))
+
+
+@pytest.mark.parametrize("own", [{}, {"value_serializer": serde.json}, {"value_deserializer": to_cents}])
+def test_a_deserializer_that_would_convert_values_twice_is_rejected(own):
+    source = regroup("in", rekey_by_shop, **own)
     for each in (source, regroup(source, key="shop")):
-        first_stage(each, value_deserializer=reader)
-    assert caplog.text.count("applied to them again") == warnings
+        with pytest.raises(ConfigError, match=r"to_cents would read both.*pass it to regroup"):
+            first_stage(each, value_deserializer=to_cents)
+        for harmless in (None, serde.json, json.loads):
+            first_stage(each, value_deserializer=harmless)
+
+
+def test_a_deserializer_that_is_passed_to_regroup_converts_once(world):
+    world.write([(None, SALE, 0)])
+    names = regroup("in", rekey_by_shop, value_deserializer=to_cents), "out", "g"
+    world.process(windows.tumbling("1s", agg.sum("price")), "drain", names, event_time=ON_TIME, **JSON)
+    assert [each[3] for each in world.windows()] == [200]
+
+
+@pytest.mark.slow
+def test_unnamed_stages_with_state_must_get_names_and_can_then_be_reordered(world):
+    def adder(step, **name):
+        def add(record, state):
+            state.value = (state.value or 0) + step
+            return Output(b"%d" % state.value, b"k")
+
+        return regroup("in", add, state=State(), **name)
+
+    with pytest.raises(ConfigError, match="name them 'in-add-1of2', 'in-add-2of2'"):
+        first_stage([adder(1), adder(100)])
+    stages = [adder(1, name="in-add-1of2"), adder(100, name="in-add-2of2")]
+    for sources in (stages, stages[::-1]):
+        world.add("k")
+        world.process(lambda record: record.value, names=(sources, "out", "g"))
+    assert sorted(map(int, world.values())) == [1, 2, 100, 200]
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 """The default state encoding either returns a value unchanged, or rejects it when it is written."""
 
 import enum
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -31,7 +31,7 @@ HASHABLE = st.recursive(
 )
 VALUES = st.recursive(
     SCALARS | st.binary() | st.sets(HASHABLE, max_size=3),
-    lambda each: st.lists(each) | st.dictionaries(HASHABLE, each),
+    lambda each: st.lists(each) | st.tuples(each, each) | st.dictionaries(HASHABLE, each),
     max_leaves=6,
 )
 
@@ -46,12 +46,8 @@ class Point:
     x: int
 
 
-class Renamed(msgspec.Struct, rename="camel", tag=True):
-    seen_ids: set
-
-
-class Row(msgspec.Struct, array_like=True, tag=True):
-    ids: set
+class Row(msgspec.Struct):
+    ids: list
 
 
 class Colour(enum.Enum):
@@ -80,6 +76,9 @@ def test_state_values_round_trip(value):
         [datetime(2024, 1, 1, tzinfo=UTC), date(2024, 1, 1), time(3), timedelta(-1, 5)],
         Decimal("1.10"),
         UUID(int=5),
+        (1, [2, (3,)]),
+        {"a": ()},
+        [np.int64(3), np.float32(0.1), np.float64(2), np.bool_(True), np.str_("a")],
     ],
 )
 def test_types_that_json_would_lose_are_restored(value):
@@ -91,39 +90,22 @@ def test_counters_and_ordered_dicts_keep_their_type(value):
     assert repr(decode(encode([value]))) == repr([value])
 
 
-@pytest.mark.parametrize(
-    "value",
-    [
-        (1, [2, (3,)]),
-        Visit(["a"]),
-        Level.HIGH,
-        np.int64(3),
-        {"a": np.arange(2.0)},
-        defaultdict(int, a=1),
-        "~",
-        ["set", 1],
-    ],
-    ids=repr,
-)
-def test_the_usual_type_conversions_still_apply(value):
+@pytest.mark.parametrize("value", ["~", ["set", 1], {"a": [1.5, None]}], ids=repr)
+def test_plain_values_are_stored_as_json(value):
     assert encode(value) == serde.json.serialize(value)
-    assert decode(encode(value)) == serde.json.deserialize(serde.json.serialize(value))
-
-
-def test_the_fields_of_a_model_keep_their_types():
-    value = Visit(Visit({1: {b"a"}}))
-    assert decode(encode(value)) == {"pages": {"pages": {1: {b"a"}}}}
-    assert decode(encode([Renamed({1}), Row({2})])) == [
-        {"type": "Renamed", "seenIds": {1}},
-        ["Row", {2}],
-    ]
+    assert decode(encode(value)) == value
 
 
 @pytest.mark.parametrize(
     ("value", "name"),
     [
         (Colour.RED, "Colour"),
-        (Visit(Colour.RED), "Colour"),
+        (Level.HIGH, "Level"),
+        (Visit(["a"]), "Visit"),
+        (Row([1]), "Row"),
+        ({"a": np.arange(2.0)}, "ndarray"),
+        (defaultdict(int, a=1), "defaultdict"),
+        (namedtuple("Pair", "x y")(1, 2), "Pair"),
         ([deque()], "deque"),
         ({Point(1)}, "Point"),
         (1j, "complex"),

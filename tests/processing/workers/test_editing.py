@@ -1,4 +1,4 @@
-"""Ctrl-C stops a processor, and a process notices when it runs two versions of a group's code."""
+"""Ctrl-C stops a processor, and edited code replaces the earlier version in its process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.client.transaction_kit import OTHER, TOPIC
 from tests.processing.workers.workers_kit import GROUP, ProcessWorld, upper
 from tests.ray.waiting import PATIENCE_S, until
 
-WARNING = "already running that group with other code"
+WARNING = "was started again with other code"
 
 
 @pytest.fixture
@@ -138,37 +138,54 @@ def test_a_timeout_stops_nothing(log):
 
 
 @pytest.mark.slow
-def test_a_group_with_two_versions_is_reported_and_can_be_stopped_without_its_handles(log, caplog):
-    def start(result, group="g"):
-        return weakref.ref(log.process("in", "out", group, lambda record: result))
-
-    handles, other_group = [start(b"old"), start(b"old")], start(None, "h")
-    assert WARNING not in caplog.text
-    handles.append(start(b"new"))
+@pytest.mark.parametrize("source", ["in", raftlog.regroup("in", key="n")], ids=["plain", "stages"])
+def test_edited_code_replaces_the_earlier_processor(log, source, caplog):
+    old = log.process(source, "out", "g", lambda record: b"old")
+    until("the first records are processed", lambda: old.stats.records_out == 10)
+    with log.process(source, "out", "g", lambda record: b"new") as new:
+        assert old.done()
+        send(log, 20)
+        until("the later records are processed", lambda: new.stats.records_out == 20)
+    assert sorted(results(log)) == [b"new"] * 20 + [b"old"] * 10
     assert caplog.text.count(WARNING) == 1
-    assert "`log.stop_processors('g')`" in caplog.text
+    with pytest.raises(ProcessingFailed, match=WARNING):
+        old.wait()
+
+
+@pytest.mark.slow
+def test_equal_code_and_other_groups_or_sources_keep_running_until_they_are_stopped(log, caplog):
+    def start(result, group="g", source="in"):
+        return weakref.ref(log.process(source, "out", group, lambda record: result))
+
+    log.create_topic("other")
+    handles = [start(b"old"), start(b"old"), start(b"new", source="other")]
+    other_group = start(None, "h")
     gc.collect()
+    assert not any(each().done() for each in handles)
     with raftlog.Log(log.bootstrap) as second_log:
         second_log.stop_processors("g")
     assert not other_group().done()
     assert not log.describe_group("g").members
     until("the handles are freed", lambda: gc.collect() >= 0 and not any(each() for each in handles))
     start(b"newest")
-    assert caplog.text.count(WARNING) == 1
+    assert WARNING not in caplog.text
 
 
-def test_an_asyncio_processor_survives_a_cancelled_wait_and_is_reported_too(caplog):
-
+@pytest.mark.quick_cases("plain")
+@pytest.mark.parametrize("source", [TOPIC, raftlog.regroup(TOPIC)], ids=["plain", "stages"])
+def test_an_asyncio_processor_survives_a_cancelled_wait_and_is_replaced_too(source):
     async def work():
         async with world.log() as log:
-            old = log.process(TOPIC, OTHER, GROUP, upper)
+            old = log.process(source, OTHER, GROUP, upper)
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(old.wait(), 5)
             assert not old.done()
-            new = log.process(TOPIC, OTHER, GROUP, lambda record: b"new")
-            assert f"`await log.stop_processors({GROUP!r})`" in caplog.text
+            new = log.process(source, OTHER, GROUP, lambda record: b"new")
+            with pytest.raises(ProcessingFailed, match=WARNING):
+                await old.wait()
+            assert (old.done(), new.done()) == (True, False)
             await log.stop_processors(GROUP)
-            assert (old.done(), new.done()) == (True, True)
+            assert new.done()
 
     with ProcessWorld() as world:
         world.run(work())

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from raftlog.errors import ConfigError, ProcessingFailed, UnknownTopic
+from raftlog.errors import ConfigError, ProcessingFailed, RaftlogError, UnknownTopic
 from tests.client.transaction_kit import OTHER, TOPIC
 from tests.processing.workers.workers_kit import GROUP, ProcessWorld, expected, upper
 
@@ -56,11 +56,16 @@ def test_a_warning_blames_the_code_if_most_records_have_failed(caplog, good):
     assert caplog.text.count("in broken") == 1, "only the first failure should be logged with a traceback"
 
 
-def test_returning_a_tuple_of_key_and_value_causes_a_warning(caplog):
+@pytest.mark.quick_cases("pair")
+@pytest.mark.parametrize(
+    "returned", [(b"k", b"v"), (b"k", None), [(b"k", b"v")]], ids=["pair", "deletion", "list"]
+)
+def test_a_tuple_of_key_and_value_is_rejected(returned):
     with ProcessWorld() as world:
         world.fill(3)
-        assert world.process(lambda record: (record.key, record.value)).records_out == 6
-    assert caplog.text.count("raftlog.Output(value, key)") == 1
+        with pytest.raises(RaftlogError, match=r"raftlog.Output\(value, key\) for one record, or a list"):
+            world.process(lambda record: returned)
+        assert world.process(lambda record: [b"k", b"v"]).records_out == 6
 
 
 def test_wrong_arguments_raise_or_warn(caplog):

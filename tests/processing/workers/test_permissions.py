@@ -50,8 +50,9 @@ def test_permissions_for_state_and_late_records(cluster: LocalCluster) -> None:
     total = raftlog.windows.tumbling("1s", lambda total, record: total + int(record.value), 0)
     with raftlog.connect(servers=cluster.servers, user="pipeline", password=PASSWORD) as log:
         settings = {"event_time": raftlog.EventTime(0), "dead_letter_on": ValueError}
-        stats = log.process("orders", "invoices", "billing", total, until="drain", **settings).wait(120)
-    assert (stats.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
+        stats = log.process("orders", "invoices", "billing", total, until="end", **settings).wait(120)
+        drained = log.process("orders", "invoices", "billing", total, until="drain", **settings).wait(120)
+    assert (drained.records_out, stats.dead_letters, stats.late) == (1, 1, 1)
 
 
 def test_permissions_for_growing(cluster: LocalCluster) -> None:
