@@ -151,6 +151,43 @@ def test_failures_that_only_ray_wait_has_seen_fail_the_flush(log, how):
         assert raised.value.count == (4 if how == "send" else 12)
 
 
+def test_many_refs_share_few_calls(log):
+    log.create_topic("many", partitions=3)
+    with log.producer() as producer:
+        ray.get(producer.send("many", b"first").ref, timeout=PATIENCE_S)
+        with stalled_broker():
+            pairs = [(each := producer.send("many", b"x", key=number), each.ref) for number in range(600)]
+        assert ray.get([ref for _, ref in pairs], timeout=PATIENCE_S) == [each.result() for each, _ in pairs]
+        assert len({ref.task_id() for _, ref in pairs}) < 300
+
+
+def test_the_refs_of_one_call_have_their_own_outcomes_and_wait_for_no_other_lane(log, monkeypatch):
+    monkeypatch.setattr(promises, "PAGE_OPEN_S", PATIENCE_S)
+    finish = {}
+
+    def ref(lane, outcome):
+        def when_done(callback):
+            finish[outcome] = callback
+
+        return promises._promises.ref(when_done, lambda: outcome, is_done=False, lane=lane)
+
+    error = errors.UnknownTopic("gone")
+    stalled = [ref("stalled", 0), ref("stalled", 1)]
+    good, bad = ref("healthy", 2), ref("healthy", error)
+    assert good.task_id() == bad.task_id()
+
+    finish[2]()
+    finish[error]()
+    assert ray.get(good, timeout=PATIENCE_S) == 2
+    with pytest.raises(errors.UnknownTopic, match="gone"):
+        ray.get(bad, timeout=PATIENCE_S)
+
+    assert ray.wait(stalled, timeout=0)[0] == []
+    finish[0]()
+    finish[1]()
+    assert ray.get(stalled, timeout=PATIENCE_S) == [0, 1]
+
+
 def test_a_ref_does_not_wait_for_a_blocked_io_thread(log):
     log.create_topic("blocked")
     may_continue = threading.Event()

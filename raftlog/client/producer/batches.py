@@ -92,6 +92,11 @@ class ProducerBatch(Completion):
         """The value of ``in_doubt`` before the last attempt."""
         self.last_error: BaseException | None = None
 
+    @property
+    def lane(self) -> PartitionQueue:
+        """The partition's queue."""
+        return self.queue
+
     def encode(
         self,
         compression: Compression,
