@@ -294,7 +294,7 @@ def _check_no_secret(dumped: Any) -> None:
     if hasattr(dumped, "get_secret_value") and dumped.get_secret_value():
         raise ValueError(
             "pydantic writes a secret as asterisks: to store it, return get_secret_value() from a "
-            "field_serializer; to leave it out, declare the field with Field(exclude=True)"
+            "field_serializer; to leave it out, declare the field with Field(default=None, exclude=True)"
         )
     for _, part in _parts_of(dumped):
         _check_no_secret(part)

@@ -211,7 +211,7 @@ class TopicMethods(ClusterMethods):
                 differences += [
                     f"{name}={existing_config.get(name)!r}, not {value!r}"
                     for name, value in requested.config.items()
-                    if existing_config.get(name) != value
+                    if existing_config.get(name) != value and name != "cleanup_policy"
                 ]
 
         if differences:
