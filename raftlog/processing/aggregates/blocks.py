@@ -99,7 +99,9 @@ class Block(msgspec.Struct, array_like=True):
         return blocks
 
     def by_key(self) -> list[Block]:
-        """Return a block for each key. For so many labels, this is several times as fast as :meth:`cut`."""
+        """Return a block for each key. This is several times as fast as giving each key a label in
+        :meth:`cut`.
+        """
         blocks = [Block([key], {}) for key in self.keys]
         for name, table in self.tables.items():
             rows: list[list[Any]] = [[] for _ in blocks]

@@ -89,7 +89,10 @@ class JoinRun:
     def consume(self) -> None:
         """Join and buffer the next punctual records in order of time."""
         # This loop is a hot path, so it keeps what it needs in local variables.
-        join, step, part, chunks = self._join, self._step, self._part, self._chunks
+        join = self._join
+        step = self._step
+        part = self._part
+        chunks = self._chunks
         inputs = part.inputs
         due = chunks.due if join.writes_pairs else []
         has_timestamps = not step.extracts_time
