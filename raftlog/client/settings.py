@@ -53,8 +53,9 @@ class ProducerSettings(TypedDict, total=False):
     - acks = ...: With "all", a majority of the replicas acknowledges each record, and the producer is
       idempotent. With 0, records are sent once and not acknowledged. If nothing else determines the value, it
       is 'all'.
-    - linger_ms = 5: How long a batch that is not full waits for more records. The batch is sent immediately
-      if a caller is waiting for its result or for room in the buffer.
+    - linger_ms = None: How long a batch that is not full waits for more records. Unless this is set, the
+      first record after a pause is sent at once, and later ones in rounds that are 20 ms apart. A batch never
+      waits if a caller is waiting for its result or for room in the buffer, or has taken a ref.
     - batch_bytes = ...: A batch is sent when it reaches this size before compression. A larger record gets
       its own batch. Unless this is set, ``send_batch`` builds batches of up to 1 MiB. If nothing else
       determines the value, it is 262144.
@@ -87,7 +88,7 @@ class ProducerSettings(TypedDict, total=False):
 
     semantics: Literal["at-most-once", "at-least-once", "exactly-once"] | None
     acks: Literal["all", 0] | EllipsisType
-    linger_ms: Span
+    linger_ms: Span | None
     batch_bytes: Size | EllipsisType
     buffer_bytes: Size
     compression: Literal["none", "lz4", "zstd"]

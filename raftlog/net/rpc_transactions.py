@@ -144,6 +144,10 @@ class EndTransactionRequest(Request[ProducerIdentity], frozen=True):
     """
     queues: Sequence[tuple[bytes, int]] = ()
     """Like ``partitions``, but for the partitions in which the transaction has only finished queue tasks."""
+    pauses: bool = False
+    """Whether the producer is likely to pause before its next batch, which would then deliver the markers of
+    this commit too late.
+    """
 
     api = 62
     response = ProducerIdentity

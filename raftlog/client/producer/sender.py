@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Any, Final, TypeAlias
 
 from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S, WATCH_S, ClusterClient
@@ -56,6 +57,8 @@ from raftlog.record.batch import Compression
 
 log = logging.getLogger("raftlog.client")
 
+ROUND_S: Final = 0.02
+"""How often a steady producer sends by default. The brokers pay mostly for each request, not for its size."""
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """The limit on a connection's unsent bytes. With acks=0 there are no responses, so this is the only
 backpressure.
@@ -84,7 +87,7 @@ class Sender:
         loop: The event loop of ``cluster``.
         identities: Supplies producer ids and epochs. Pass None for acks=0, where a batch counts as delivered
             once it is written to the socket.
-        linger_s: How long an open batch waits for more records.
+        linger_s: How long an open batch waits for more records. With None, it waits for the next round.
         delivery_timeout_s: The time from a batch's first record within which it must be acknowledged.
         request_timeout_s: How long to wait for a response.
         compression: The compression codec for batches.
@@ -101,7 +104,7 @@ class Sender:
         loop: asyncio.AbstractEventLoop,
         *,
         identities: IdentitySource | None,
-        linger_s: float,
+        linger_s: float | None,
         delivery_timeout_s: float,
         request_timeout_s: float,
         compression: Compression,
@@ -145,6 +148,10 @@ class Sender:
         self._lingering: deque[ProducerBatch] = deque()
         self._linger_timer: asyncio.TimerHandle | None = None
         self._last_pass_at = 0.0
+        self._round_at = -inf
+        """When the open batches are next sent, or were last sent."""
+        self.first_batch_at = inf
+        """When the first batch of the current transaction arrived."""
         self._watch_timer: asyncio.TimerHandle | None = None
         self._last_retried_batch: ProducerBatch | None = None
         """The batch that was most recently rejected with a retriable error, unless it has completed since."""
@@ -211,6 +218,7 @@ class Sender:
         """
         for queue in self._queues_by_partition.values():
             queue.window.end()
+        self.first_batch_at = inf
 
     # -- the loop's turns and timers -------------------------------------------------------------------------
 
@@ -233,7 +241,8 @@ class Sender:
         for queue in changed:
             self._advance(queue)
 
-        # Batches linger for the same time, so the queue is ordered by when they are due.
+        # Batches linger for the same time or until the same round, so the queue is ordered by when they are
+        # due.
         while self._lingering and (self._lingering[0].closed or self._lingering[0].linger_until <= now):
             batch = self._lingering.popleft()
             if not batch.closed:
@@ -254,10 +263,17 @@ class Sender:
     ) -> None:
         """Give each new batch its delivery deadline and the time until which it waits for more records."""
         wall_ms = self._cluster.runtime.wall_ms() if self._transactional else 0
+        self.first_batch_at = min(self.first_batch_at, now)
+        if not self._lingering and self._round_at <= now:
+            self._round_at = max(now, self._round_at + min(ROUND_S, self._delivery_timeout_s / 4))
+
         for batch in arrived:
             batch.wall_ms = wall_ms
             batch.deadline = now + self._delivery_timeout_s
-            if self._linger_s > 0:
+            if self._linger_s is None:
+                batch.linger_until = self._round_at
+                self._lingering.append(batch)
+            elif self._linger_s > 0:
                 # While the linger timer runs, ``send`` does not wake the loop, so the first record may be as
                 # old as the previous pass.
                 since = (

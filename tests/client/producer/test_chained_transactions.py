@@ -51,6 +51,27 @@ def test_back_to_back_transactions_send_only_their_end_requests(monkeypatch: pyt
         assert world.read() == [b"%d" % number for number in range(12)] * PARTITIONS
 
 
+def test_the_markers_of_a_producer_that_pauses_are_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftlog.broker.coordinators.transaction_replica._MARKER_DELAY_S", 10.0)
+    with TransactionWorld() as world:
+
+        async def work() -> None:
+            async with (
+                world.log() as log,
+                log.producer(transactional_id=TXN) as producer,
+                log.consumer(TOPIC) as consumer,
+            ):
+                for number in range(3):
+                    await transact(producer, number)
+                    await asyncio.sleep(0.2)
+                    assert [each.value for each in await consumer.poll(timeout=0.2)] == [
+                        b"%d" % number
+                    ] * PARTITIONS
+                assert world.phase() is Phase.ONGOING, "the commit should have begun the next transaction"
+
+        world.run(work())
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [0.0, 0.99, 1.0, 1.001, 30.0])
 def test_unused_next_transaction_is_aborted(wait_s: float) -> None:

@@ -97,6 +97,32 @@ def test_lingering_records_are_batched_and_an_awaited_record_is_sent_immediately
     assert 0.9 < lingered < 1.1
 
 
+def test_by_default_a_record_after_a_pause_is_sent_at_once_and_later_ones_in_rounds(world: SimWorld) -> None:
+    world.cluster.create(TOPIC)
+
+    async def work() -> None:
+        async with world.log() as log, log.producer() as producer:
+            await (await producer.send(TOPIC, b"warm up"))
+            for _ in range(2):
+                await asyncio.sleep(1)
+                before = world.cluster.count(ProduceRequest)
+                await producer.send(TOPIC, b"first")
+                await asyncio.sleep(0.004)
+                assert world.cluster.count(ProduceRequest) == before + 1
+
+                for value in numbered(200):
+                    await producer.send(TOPIC, value)
+                    await asyncio.sleep(0.001)
+                assert world.cluster.count(ProduceRequest) == before + 11
+
+                await producer.send(TOPIC, b"awaited")
+                began = world.loop.time()
+                await (await producer.send(TOPIC, b"awaited"))
+                assert world.loop.time() - began < 0.01
+
+    world.run(work())
+
+
 def test_a_full_batch_is_sent_without_lingering(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
