@@ -514,6 +514,18 @@ def million_keys(figures: Figures) -> str:
     return table([f"{int(records):,} keys in one window", "raftlog", f"raftlog {BASELINE}"], rows)
 
 
+def paths(figures: Figures) -> str:
+    """Show each workload's figures beside those of the earlier release, which may lack some."""
+    rows = []
+    for rounds in figures.values():
+        for title, ours in rounds["raftlog"].items():
+            theirs = rounds[BASELINE].get(title)
+            rows.append(
+                [title, mid(ours), *([mid(theirs), ratio_with_range(ours, theirs)] if theirs else ["", ""])]
+            )
+    return table(["", "raftlog", f"raftlog {BASELINE}", "ratio"], rows)
+
+
 def pipeline(figures: Figures) -> str:
     """Show the README's pipeline beside Flink."""
 
@@ -826,6 +838,7 @@ BLOCKS: Final = {
     "peers": section("peers", peers),
     "operators": section("operators", operators),
     "million-keys": section("million-keys", million_keys),
+    "paths": section("paths", paths),
     "live": section("live", live),
     "state": section("state", state),
     "queues": section("queues", queues),
