@@ -16,6 +16,10 @@ DENSE_ERROR_DISTANCE: Final = 4
 :data:`SMALL_RANGE_ROWS` rows are then all marked as suspect, instead of being searched.
 """
 PARTS: Final = 8
+SEARCHED_ROWS_MAX: Final = 512
+"""The longest range that is searched. A decoder may scan its whole input before it reports the first invalid
+row, so searching all remaining rows after each invalid one would take quadratic time.
+"""
 
 Attempt: TypeAlias = Callable[[int, int], Any]
 """A function that decodes rows ``start`` to ``end - 1``, and returns an array on success.
@@ -32,7 +36,7 @@ def mark_rejected_rows(try_decode: Attempt, is_rejected: Booleans) -> None:
     combination.
     """
     marked_before = int(is_rejected.sum())
-    ranges = [(0, len(is_rejected))]
+    ranges = ranges_of(len(is_rejected), SEARCHED_ROWS_MAX)
     while ranges:
         start, end = ranges.pop()
         # The result is an array if the range decodes. Otherwise it is the index of the first invalid row
@@ -61,6 +65,11 @@ def mark_rejected_rows(try_decode: Attempt, is_rejected: Booleans) -> None:
 
     if int(is_rejected.sum()) == marked_before:
         is_rejected[:] = np.True_
+
+
+def ranges_of(row_count: int, size: int) -> list[tuple[int, int]]:
+    """Split rows into ranges of up to ``size``, in reverse order so that they can be used as a stack."""
+    return [(at, min(at + size, row_count)) for at in reversed(range(0, row_count, size))]
 
 
 def parts_of(start: int, end: int) -> list[tuple[int, int]]:

@@ -4,25 +4,31 @@ pyarrow reads a stream of objects, and would not notice if one value contained t
 contained none. Each value is therefore wrapped in its own list: ``{"":[VALUE]}``. A value that is not exactly
 one object then breaks the syntax or gives a list of another length, so row i is always value i.
 
-pyarrow rejects the whole input if one value is invalid. The parser finds the invalid values, and parses the
-rest without them.
+pyarrow rejects the whole input if one value is invalid. msgspec then finds the values with bad syntax or a
+wrong type, with one call for each, and pyarrow parses the rest without them. Other invalid values, such as
+bad dates, are found by searching (``invalid_rows.py``).
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import partial
-from typing import Final, NamedTuple
+from functools import cached_property, partial
+from typing import Annotated, Any, Final, NamedTuple
 
+import msgspec
 import pyarrow.compute as pc
 import pyarrow.json
 
 from raftlog.record.arrow import Booleans, Integers, np, pa
-from raftlog.schemas.invalid_rows import mark_rejected_rows, parts_of
+from raftlog.schemas.invalid_rows import mark_rejected_rows, parts_of, ranges_of
 
 BYTES_MAX: Final = 64 * 1024 * 1024
 """The maximum number of bytes that are parsed at once, unless a single value is larger."""
+BLOCK_ROWS: Final = 4096
+"""The most values that are parsed at once. pyarrow scans all of them before it reports an error."""
+_UNUSABLE_IN_NAMES: Final = re.compile(r'["\\\x00-\x1f]')
+"""Matches the characters that msgspec does not allow in field names."""
 _ROW_IN_ERROR: Final = re.compile(r" in row (\d+)$")
 _BYTES: Final = pa.large_binary()
 
@@ -43,6 +49,8 @@ class JsonParser:
         # The second type is tried if a timestamp has more digits than the first one allows.
         with_nanoseconds = with_nanosecond_timestamps(kind)
         kinds = [kind] if with_nanoseconds == kind else [kind, with_nanoseconds]
+        self._kind = kind
+        self._more_fields = more_fields
         self._finish = finish
         self._parse_options = [
             pyarrow.json.ParseOptions(
@@ -60,25 +68,50 @@ class JsonParser:
         """
         column = values.cast(_BYTES)
         parts = []
-        ranges = [(0, len(column))]
+        ranges = ranges_of(len(column), BLOCK_ROWS)
+        # A block that follows one with invalid values probably has some too, so msgspec checks it first.
+        expects_errors = False
         while ranges:
             start, end = ranges.pop()
             part = column.slice(start, end - start)
             if end - start > 1 and part.nbytes > BYTES_MAX:
                 ranges += parts_of(start, end)
             else:
-                parts.append(self._parse(part))
+                parts.append(self._parse(part, expects_errors=expects_errors))
+                expects_errors = parts[-1].null_count > 0
         return parts[0] if len(parts) == 1 else pa.concat_arrays(parts)
 
-    def _parse(self, values: pa.LargeBinaryArray) -> pa.StructArray:
+    def _parse(self, values: pa.LargeBinaryArray, *, expects_errors: bool) -> pa.StructArray:
         # Exclude empty values up front, because pyarrow would not report their row.
-        refused = _invalid_utf8_mask(values) | (pc.binary_length(values).to_numpy() == 0)
+        rejected = _invalid_utf8_mask(values) | (pc.binary_length(values).to_numpy() == 0)
+        if not expects_errors:
+            outcome = self._try_parse_rows(_lines(values, rejected), 0, len(values))
+            if isinstance(outcome, pa.Array):
+                return outcome
+
+        self._mark_malformed(values, rejected)
         while True:
-            lines = _lines(values, refused)
+            lines = _lines(values, rejected)
             outcome = self._try_parse_rows(lines, 0, len(values))
             if isinstance(outcome, pa.Array):
                 return outcome
-            mark_rejected_rows(partial(self._try_parse_rows, lines), refused)
+            mark_rejected_rows(partial(self._try_parse_rows, lines), rejected)
+
+    def _mark_malformed(self, values: pa.LargeBinaryArray, rejected: Booleans) -> None:
+        """Set ``rejected`` to true for the values that have bad syntax or a wrong type.
+
+        msgspec need not agree with pyarrow, because each rejected value is decoded again on the slow path.
+        """
+        check = self._check_value
+        for row, value in enumerate(values.to_numpy(zero_copy_only=False).tolist()):
+            try:
+                check(value)
+            except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
+                rejected[row] = True
+
+    @cached_property
+    def _check_value(self) -> Callable[[bytes], Any]:
+        return msgspec.json.Decoder(_msgspec_type(self._kind, self._more_fields)).decode
 
     def _try_parse_rows(self, lines: _Lines, start: int, end: int) -> pa.StructArray | int | None:
         """Parse rows ``start`` to ``end - 1``, and return the array.
@@ -115,6 +148,35 @@ class JsonParser:
                 if "JSON to timestamp" not in str(error):
                     return None
         return None
+
+
+def _msgspec_type(kind: pa.DataType, more_fields: bool) -> Any:
+    """Return a msgspec type that accepts about the same JSON as pyarrow does for this Arrow type."""
+    kinds = pa.types
+    if kinds.is_struct(kind):
+        usable = [field for field in kind if not _UNUSABLE_IN_NAMES.search(field.name)]
+        # A JSON key need not be a valid identifier, so the fields get numbered names and are renamed.
+        names = {f"f{number}": field.name for number, field in enumerate(usable)}
+        fields = [
+            (name, _msgspec_type(field.type, more_fields), None)
+            for name, field in zip(names, usable, strict=True)
+        ]
+        is_closed = not more_fields and len(usable) == kind.num_fields
+        return (
+            msgspec.defstruct("Row", fields, rename=names, forbid_unknown_fields=is_closed, gc=False) | None
+        )
+    if kinds.is_list(kind):
+        return list[_msgspec_type(kind.value_type, more_fields)] | None  # type: ignore[misc]
+    if kinds.is_signed_integer(kind):
+        limit = 2 ** (kind.bit_width - 1)
+        return Annotated[int, msgspec.Meta(ge=-limit, le=limit - 1)] | None
+    if kinds.is_unsigned_integer(kind):
+        return int | None
+    if kinds.is_floating(kind):
+        return float | None
+    if kinds.is_boolean(kind):
+        return bool | None
+    return str | None if kinds.is_string(kind) or kinds.is_timestamp(kind) else Any
 
 
 class _Lines(NamedTuple):

@@ -19,6 +19,7 @@ from pydantic import BaseModel
 
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas import invalid_rows
+from raftlog.schemas.json_parsing import JsonParser
 from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.models import schema_of_model
 from tests.random_inputs import inputs
@@ -292,3 +293,20 @@ def test_a_decimal_keeps_its_digits_when_values_are_decoded_one_by_one() -> None
     columns, reasons = schema.decode(pa.array(values))
     assert columns[0].as_py() == {"x": Decimal("12345678901234567.89"), "m": [("a", 0.5)]}
     assert (columns[1]["x"].as_py(), [*reasons]) == (Decimal("1.50"), [2])
+
+
+def test_the_work_for_invalid_values_grows_with_their_number_and_not_with_its_square(monkeypatch) -> None:
+    parsed_rows = []
+    try_parse = JsonParser._try_parse_rows
+
+    def counting(parser, lines, start, end):
+        parsed_rows.append(end - start)
+        return try_parse(parser, lines, start, end)
+
+    monkeypatch.setattr(JsonParser, "_try_parse_rows", counting)
+    invalid = [b'{"id":"?"}', b'{"id":', b"[]", b'{"id":1}{"id":2}']
+    values = [invalid[at // 100 % 4] if at % 100 == 50 else b'{"id":%d}' % at for at in range(10_000)]
+    columns, reasons = JsonSchema.of_arrow(pa.schema({"id": pa.int64()})).decode(pa.array(values))
+    assert sorted(reasons) == list(range(50, 10_000, 100))
+    assert columns.flatten()[0].to_pylist() == [None if at in reasons else at for at in range(10_000)]
+    assert sum(parsed_rows) < 2 * len(values)
