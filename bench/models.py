@@ -61,25 +61,26 @@ def embeddings(log: Log, scale: float) -> Metrics:
             began = time.time()
             columns = super().__call__(batch)
             return columns | {
-                "key": batch["key"],
-                "times": np.array([[began, time.time()]] * len(batch["key"])),
+                "_key": batch["_key"],
+                "times": np.array([[began, time.time()]] * len(batch["_key"])),
             }
 
     def run_raftlog(name: str) -> dict[bytes, Any]:
         log.process(
-            "texts", name, name, Timed, (1, 1), "end", batch_format="numpy", schema=example.Text, **settings
+            "texts", name, name, Timed, (1, 1), "end", batch_format="numpy", **columns, **settings
         ).wait()
         return {each.key or b"": json.loads(each.value) for each in read(log, name)}
 
     def run_ray_data(_: str) -> dict[bytes, Any]:
         pool = ray.data.ActorPoolStrategy(size=1)
-        texts = raftlog.read_topic("texts", log=log, schema=example.Text)
-        return {row["key"]: row for row in texts.map_batches(Timed, compute=pool, **settings).take_all()}
+        texts = raftlog.read_topic("texts", log=log, **columns)
+        return {row["_key"]: row for row in texts.map_batches(Timed, compute=pool, **settings).take_all()}
 
     text_count, rounds = int(TEXT_COUNT * scale), max(2, int(ROUNDS * scale) // 2 * 2)
     shortest = sorted(example.TEXTS, key=len)[:text_count]
     fill(log, "texts", [json.dumps({"text": text}).encode() for text in shortest])
     settings: dict[str, Any] = {"fn_constructor_args": [example.MODEL], "batch_size": BATCH_SIZE}
+    columns: dict[str, Any] = {"schema": example.Text, "record_columns": ["key"]}
     seconds, vectors = {"raftlog": 0.0, "ray_data": 0.0}, []
     systems = [("raftlog", run_raftlog), ("ray_data", run_ray_data)]
     for number, (system, run) in enumerate([*systems, *reversed(systems)] * (rounds // 2)):

@@ -39,7 +39,7 @@ class Chunk:
     def __call__(self, batch: Columns) -> Columns:
         """Repeat all columns for each chunk, including ``_partition`` and ``_offset``.
 
-        These two tell ``log.process`` which record each chunk belongs to, so it can pass whole batches.
+        These two tell ``log.process`` which record each chunk belongs to.
         """
         source_rows, numbers, texts = [], [], []
         for row, text in enumerate(batch["text"]):
@@ -63,11 +63,7 @@ class Embed(embeddings.Embed):
 
 def run_live(log: raftlog.Log) -> None:
     """Chunk and embed with ``log.process``, and kill the model's worker once it has written some vectors."""
-    columns: dict[str, Any] = {
-        "batch_format": "numpy",
-        "schema": Document,
-        "record_columns": ["partition", "offset"],
-    }
+    columns: dict[str, Any] = {"batch_format": "numpy", "schema": Document}
     log.process("documents", "chunks", "chunk", Chunk, until="end", batch_size=8, **columns).wait()
 
     model: dict[str, Any] = {"fn_constructor_args": [embeddings.MODEL], "batch_size": 8, "batch_records": 8}

@@ -130,9 +130,7 @@ def through_columns(values, function, batch_format, schema, record_columns=None)
         plan = columns.inference and columns.plan(left, ([], []))
         left = left[: plan.size] if plan else left
         batch = columns.decode(left, plan, has_sink=True)
-        written = iter(
-            columns.encode([function(batch.argument())], batch, may_repeat=True) if batch.records else ()
-        )
+        written = iter(columns.encode([function(batch.argument())], batch) if batch.records else ())
         found += [batch.left_out.get(at) or [*map(json.loads, next(written))] for at in range(len(left))]
     return found
 
@@ -158,12 +156,13 @@ def test_a_function_that_returns_its_columns_changes_nothing(batch_format, schem
         for rows, value in zip(found, expected, strict=True):
             if isinstance(rows, str):
                 assert schema_kind == "json", seed
-                assert "in the records around it" in rows, seed
+                assert "declare the types" in rows, seed
                 assert rows.startswith(tuple(value)), seed
             else:
                 assert list(map(comparable, rows)) == [comparable(value)] * copies, seed
                 kept += 1
-    assert kept >= 4 * len(seeds)
+    # Many of the random values have a field of several types, which no inferred column holds.
+    assert kept >= (1 if schema_kind == "json" else 4) * len(seeds)
 
 
 @pytest.mark.parametrize("batch_format", FORMATS)

@@ -197,7 +197,8 @@ class ProcessSettings(TypedDict, total=False):
       then cancelled. A regular function keeps its thread until it returns, and its result is ignored.
     - on_error = 'dead-letters': What to do with a record that has used up its ``retries``. With "dead-
       letters", the record goes to the dead-letter topic. With "raise", the worker stops at that record, and
-      ``wait()`` raises ProcessingFailed.
+      ``wait()`` raises ProcessingFailed. "column" is like "dead-letters", but a batch function also gets the
+      records that do not fit its ``schema``, with the columns ``_error`` and ``_value``.
     - order = 'partition': How the work is divided. With "partition", the workers divide the partitions, and
       each partition's records are processed in order. With "none", they divide the records, so there can be
       any number of workers. "key" is like "none", but records with the same key are processed one at a time,
@@ -256,7 +257,7 @@ class ProcessSettings(TypedDict, total=False):
     retry_delay: Span | None
     rate_limit: float | str | None
     time_limit: Span | None
-    on_error: Literal["dead-letters", "raise"]
+    on_error: Literal["dead-letters", "raise", "column"]
     order: Literal["partition", "none", "key"]
     dead_letters: str | None
     batch_records: int | EllipsisType

@@ -18,12 +18,11 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.data.restoring import PRECISION_LOSS_MESSAGE, check_digits, restored, type_at
+from raftlog.data.restoring import check_digits, restored, type_at
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.schemas.fields import Field, field_of
-from raftlog.schemas.json_rows import EXACT_MAX
 from raftlog.schemas.json_writing import texts_of
 from raftlog.util import json_values
 
@@ -51,11 +50,14 @@ class CellEncoder:
         is_from_frame: Whether the column belongs to a DataFrame, in which NaN stands for null.
         has_passed_numpy: Whether the function's input has passed through NumPy (see
             :mod:`~raftlog.data.restoring`).
+        may_hide_integers: Whether NumPy has turned some of the input's integers into doubles. A new column of
+            whole numbers is then written as integers, as it is in the batches that have no null.
     """
 
     name: str
     is_from_frame: bool
     has_passed_numpy: bool
+    may_hide_integers: bool
 
     def encode(self, column: Any, given: pa.DataType) -> list[msgspec.Raw]:
         """Return each cell as JSON. ``given`` is the type of the input column of this name, or null.
@@ -97,11 +99,6 @@ class CellEncoder:
             # Python datetimes are encoded in bulk too, in the coarsest unit that holds them all unchanged.
             return self._encode_arrow_array(times, input_type)
 
-        # ``has_passed_numpy`` means that the function got NumPy arrays, in which integers with nulls became
-        # doubles and may have been rounded. Check for that now. Below, the cells are encoded in groups of one
-        # type, which would hide the nulls from check_digits.
-        if self.has_passed_numpy and _may_have_lost_digits(cells, input_type):
-            raise InvalidRecord(f"column {self.name!r}: {PRECISION_LOSS_MESSAGE}")
         return self._encode_cells(cells, input_type)
 
     def _encode_arrow_array(self, array: pa.Array, input_type: pa.DataType) -> list[msgspec.Raw]:
@@ -111,9 +108,10 @@ class CellEncoder:
             check_digits(rows, read, {})
             array = rows.column(0).combine_chunks()
         try:
-            return raw_texts(array, field_of(pa.field(self.name, array.type)))
+            texts = raw_texts(array, field_of(pa.field(self.name, array.type)))
         except InvalidRecord as error:
             raise InvalidRecord(f"column {self.name!r}: {error.message}", hint=error.hint) from error
+        return _as_integers(texts, array) if self.may_hide_integers and input_type == _NO_TYPE else texts
 
     def _encode_cells(self, cells: list[Any], input_type: pa.DataType) -> list[msgspec.Raw]:
         groups: dict[Hashable, list[int]] = defaultdict(list)
@@ -177,6 +175,17 @@ class CellEncoder:
         return list(map(_raw, _in_one_key_order(objects)))
 
 
+def _as_integers(texts: list[msgspec.Raw], array: pa.Array) -> list[msgspec.Raw]:
+    """Return ``array`` as JSON integers if it holds only whole doubles, and otherwise its ``texts``."""
+    kind = pa.int64() if array.type == pa.float64() else None
+    if array.type == pa.list_(pa.float64()):
+        kind = pa.list_(pa.int64())
+    if kind is not None:
+        with suppress(pa.ArrowInvalid):  # The cast fails for a fraction.
+            return raw_texts(array.cast(kind), field_of(pa.field("", kind)))
+    return texts
+
+
 def _with_time_unit_for_arrow(column: Any) -> Any:
     """Convert NumPy datetimes to a unit of seconds or finer, as Arrow's timestamps require."""
     # NumPy's kind "M" is datetime64.
@@ -195,42 +204,6 @@ def _in_one_key_order(objects: list[dict[Any, Any]]) -> list[dict[Any, Any]]:
     if all(encoded.keys() == objects[0].keys() for encoded in objects):
         return [{name: encoded[name] for name in objects[0]} for encoded in objects]
     return objects
-
-
-def _may_have_lost_digits(cells: list[Any], given: pa.DataType) -> bool:
-    """Return whether a part of the cells that was an integer has both nulls and very large floats.
-
-    NumPy converts integers with nulls to doubles, also inside objects and lists.
-    """
-    if pa.types.is_integer(given):
-        return _has_nulls_and_large_floats(cells)
-
-    if not _has_integers(given):
-        return False
-    if pa.types.is_struct(given):
-        objects = [cell if isinstance(cell, Mapping) else {} for cell in cells]
-        return any(
-            _may_have_lost_digits([cell.get(part.name) for cell in objects], part.type) for part in given
-        )
-
-    lists = [cell for cell in cells if isinstance(cell, list | tuple) or _is_float_or_object_array(cell)]
-    return _may_have_lost_digits([item for cell in lists for item in cell], type_at(given, (None,)))
-
-
-def _has_nulls_and_large_floats(cells: list[Any]) -> bool:
-    """Return whether the cells have a null or NaN, and a float so large that it may be a rounded integer."""
-    floats = [cell for cell in cells if isinstance(cell, float)]
-    has_null = any(cell is None for cell in cells) or any(map(isnan, floats))
-    return has_null and any(abs(number) >= EXACT_MAX for number in floats)
-
-
-def _has_integers(kind: pa.DataType) -> bool:
-    parts = (kind.field(index).type for index in range(kind.num_fields))
-    return pa.types.is_integer(kind) or any(map(_has_integers, parts))
-
-
-def _is_float_or_object_array(cell: Any) -> bool:
-    return isinstance(cell, np.ndarray) and cell.ndim == 1 and cell.dtype.kind in "fO"
 
 
 def _raw(value: Any) -> msgspec.Raw:

@@ -4,7 +4,7 @@ value and the record's own attributes, such as its timestamp.
 With *underscore names*, a field keeps its own name and the record's columns start with an underscore:
 ``timestamp`` is the event's field, and ``_timestamp`` is the record's timestamp.
 
-Reads without ``record_columns=`` use *plain names* instead: ``timestamp`` is the record's timestamp, and the
+Reads with ``columns=`` use *plain names* instead: ``timestamp`` is the record's timestamp, and the
 field becomes ``value_timestamp``. Their rows are converted to underscore names when they are written to a
 table, unless that table already uses plain names. Such a table keeps its plain names, however the rows were
 read.
@@ -34,7 +34,7 @@ PREFIX: Final = "value_"
 RESERVED: Final = frozenset({*(f"_{name}" for name in RECORD), ERROR, RAW_KEY})
 """The column names that never hold a field of the value."""
 PLAIN_COLUMNS: Final = tuple(name for name in SCHEMA.names if name != "value")
-"""The record's columns that a read with a schema has by default."""
+"""The record's attributes besides its value."""
 _ATTRIBUTE_NAMES: Final = frozenset(SCHEMA.names)
 
 logger = logging.getLogger("raftlog.data")
@@ -229,6 +229,11 @@ def column_for(field: str, fields: Collection[str], columns: Collection[str]) ->
     prefixed = PREFIX + field
     is_taken = field in _ATTRIBUTE_NAMES or field in RESERVED
     return prefixed if is_taken and prefixed in columns and prefixed not in fields else field
+
+
+def place_of_records(topic_count: int) -> tuple[str, ...]:
+    """Return the attributes that identify a record among those of so many topics. They are never null."""
+    return ("topic", "partition", "offset") if topic_count > 1 else ("partition", "offset")
 
 
 def check_record_columns(names: Sequence[str]) -> tuple[str, ...]:

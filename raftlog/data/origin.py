@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING
 
 from raftlog.api.extension import connect
 from raftlog.data.lineage import Origin, keep_nans_through_numpy, origin_of
-from raftlog.data.naming import check_record_columns
+from raftlog.data.naming import PLAIN_COLUMNS, Naming, check_record_columns
 from raftlog.data.ray_internals import operators_of
 from raftlog.data.source import TopicDatasource, sources_of
 from raftlog.data.surveying import survey
 from raftlog.data.unfit import dead_letter_newly_invalid_records
+from raftlog.errors import ConfigError
 from raftlog.schemas.shapes import Seen
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ def prepare_for_table(
     rules: TableRules,
     record_columns: Sequence[str] = (),
     may_reject: bool = False,
+    accepts_siblings: bool = False,
 ) -> Origin:
     """Change how a Dataset decodes its records, so that its columns suit the output table. Call this before
     the Dataset runs, and :func:`dead_letter_table_rejects` after it has run.
@@ -45,6 +47,7 @@ def prepare_for_table(
         record_columns: The record attributes that the writer needs. Their columns get a leading underscore.
         may_reject: True if the writer may reject rows. If these can become dead letters, each row then says
             which record it comes from.
+        accepts_siblings: True if the program accepts fields of several types, with ``accept="siblings"``.
     """
     needed = check_record_columns(record_columns)
     # A Dataset is direct if it consists only of the read, so that its rows reach the table untransformed.
@@ -68,11 +71,31 @@ def prepare_for_table(
         added |= dict.fromkeys(f"_{name}" for name in missing)
         if table is not None:
             typed = typed.for_table(table, rules, is_direct, partial(_survey_again, source))
+        if accepts_siblings:
+            typed = replace(typed, allows_mixed=True)
         has_places = may_reject and is_direct and typed.on_error == "dead-letters"
-        source.typed = replace(typed, marked=typed.marked + missing, has_places=has_places)
+        marked = (*typed.marked, *missing, *_attributes_left_empty(typed.naming, table))
+        source.typed = replace(typed, marked=tuple(dict.fromkeys(marked)), has_places=has_places)
 
     keep_nans_through_numpy(ds)
-    return replace(origin_of(ds), needed=tuple(f"_{name}" for name in needed), added=tuple(added))
+    origin = origin_of(ds)
+    if origin.is_materialized and origin.naming and (empty := _attributes_left_empty(origin.naming, table)):
+        raise ConfigError(
+            f"the table stores each record's {', '.join(empty)}, but the materialized Dataset lacks them",
+            hint=f"pass record_columns={[*PLAIN_COLUMNS]} to the read",
+        )
+    return replace(origin, needed=tuple(f"_{name}" for name in needed), added=tuple(added))
+
+
+def _attributes_left_empty(naming: Naming, table: pa.Schema | None) -> list[str]:
+    """If a table stores all attributes of its records, return those that a read with the default columns
+    lacks, and would leave null.
+    """
+    if table is None or not {"_partition", "_offset"} <= naming.record.keys():
+        return []
+    if not all(name in table.names or f"_{name}" in table.names for name in PLAIN_COLUMNS):
+        return []
+    return [name for name in PLAIN_COLUMNS if name not in naming.record.values()]
 
 
 def _survey_again(source: TopicDatasource, start: Seen) -> Seen:

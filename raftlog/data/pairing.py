@@ -1,26 +1,23 @@
-"""Pairs the rows that a function has returned with the records that it was given."""
+"""Pairs the rows that a function has returned with the records that it was given.
+
+Rows that keep the columns ``_partition`` and ``_offset``, and ``_topic`` if there are several sources, belong
+to the record at that place. Otherwise row i belongs to record i, and a result that disproves this is
+an error.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow.compute as pc
 
 from raftlog.data.cells import cells_of
 from raftlog.data.naming import Naming
-from raftlog.errors import ConfigError, InvalidRecord
+from raftlog.errors import ConfigError
 from raftlog.record.arrow import pa
-from raftlog.record.columns import SCHEMA
 from raftlog.record.encoding import is_data_frame
-from raftlog.record.unclear_rows import Unclear
-
-if TYPE_CHECKING:
-    from raftlog.record.types import Record
-
-_KEY_TYPE: Final = SCHEMA.field("key").type
-_IDENTIFYING_COLUMNS: Final = ("key", "topic", "partition", "offset", "timestamp")
 
 
 class Part(NamedTuple):
@@ -28,18 +25,17 @@ class Part(NamedTuple):
 
     columns: dict[str, Any]
     size: int
-    frame_index: list[Any] | None
-    """The index, if the batch is a DataFrame."""
+    frame_index: Any
+    """The index if the batch is a DataFrame, and otherwise None."""
 
     @classmethod
     def of(cls, returned: Any) -> Part:
         """Take a batch of any format apart.
 
         Raises:
-            ConfigError: This is not a batch. The message describes it.
-            InvalidRecord: The columns have different lengths.
+            ConfigError: This is not a valid batch. The message describes it.
         """
-        pairs, labels = _columns_and_index(returned)
+        pairs, index = _columns_and_index(returned)
 
         columns = {str(name): column for name, column in pairs}
         if len(columns) < len(pairs):
@@ -52,13 +48,15 @@ class Part(NamedTuple):
 
         sizes = {name: len(column) for name, column in columns.items()}
         if len({*sizes.values()}) > 1:
-            raise InvalidRecord(f"the function must return columns of equal length, got {sizes}")
-        return cls(columns, max(sizes.values(), default=len(labels or ())), labels)
+            raise ConfigError(
+                f"columns of different lengths, {sizes}, but each needs one value for every row"
+            )
+        return cls(columns, max(sizes.values(), default=0 if index is None else len(index)), index)
 
     def cast(self, name: str, kind: pa.DataType) -> pa.Array | None:
         """Return a column with the type that it had in the input, or None if it is missing or has changed."""
         with suppress(KeyError, TypeError, ValueError, OverflowError, pa.ArrowException):
-            column = self.columns[name]
+            column = self._column_or_index_level(name)
             if not isinstance(column, pa.Array | pa.ChunkedArray):
                 column = pa.array(column, from_pandas=True)
             if isinstance(column, pa.ChunkedArray):
@@ -66,145 +64,146 @@ class Part(NamedTuple):
             return column.cast(kind)
         return None
 
+    def _column_or_index_level(self, name: str) -> Any:
+        # groupby() and set_index() move a column into the index, where it still shows the order of the rows.
+        if name not in self.columns and self.frame_index is not None and name in self.frame_index.names:
+            return self.frame_index.get_level_values(name)
+        return self.columns[name]
 
-def _columns_and_index(returned: Any) -> tuple[list[tuple[Any, Any]], list[Any] | None]:
+
+def _columns_and_index(returned: Any) -> tuple[list[tuple[Any, Any]], Any]:
     """Return a batch's (name, column) pairs, and its index if it is a pandas DataFrame."""
     if isinstance(returned, pa.Table | pa.RecordBatch):
         return list(zip(returned.column_names, returned.columns, strict=True)), None
     if isinstance(returned, Mapping):
         return list(returned.items()), None
     if is_data_frame(returned) and hasattr(returned, "index"):  # A DataFrame of Polars has no index.
-        return list(returned.items()), list(returned.index)
+        return list(returned.items()), returned.index
     raise ConfigError(
         f"a value of type {type(returned).__name__}, but with batch_format it must return columns: a "
         "dict of arrays or lists, a pandas.DataFrame or a pyarrow.Table"
     )
 
 
-def owners_of(
-    parts: Sequence[Part], records: Sequence[Record], given: pa.Table, naming: Naming
-) -> list[int] | Unclear:
-    """Return the position of each row's record in ``records``, from which the table ``given`` was decoded."""
-    count = sum(part.size for part in parts)
-    if len(records) == 1 or not count:
-        return [0] * count
-    if (owners := _by_reserved_columns(parts, records)) is not None:
-        return owners
+def owners_of(parts: Sequence[Part], given: pa.Table, naming: Naming, place: Sequence[str]) -> list[int]:
+    """Return for each row of ``parts`` the number of the row in ``given`` that it belongs to.
 
-    doubt = _evidence_against_positions(parts, given, naming) if count == len(records) else Unclear.UNPAIRED
-    if doubt is None:
-        return list(range(count))
-    if naming.is_plain and (owners := _by_default_columns(parts, given)) is not None:
-        return owners
-    return doubt
+    Args:
+        parts: The batches that the function has returned or yielded, including empty ones.
+        given: The function's input, whose columns ``naming`` describes.
+        place: The names of the columns that identify a record.
 
-
-def _by_reserved_columns(parts: Sequence[Part], records: Sequence[Record]) -> list[int] | None:
-    has_topic = all("_topic" in part.columns for part in parts)
-    names = ("topic", "partition", "offset") if has_topic else ("partition", "offset")
-    positions = {tuple(getattr(record, name) for name in names): at for at, record in enumerate(records)}
-    if len(positions) == len(records):  # Records of different topics may have the same partition and offset.
-        with suppress(KeyError, TypeError):  # A column is missing, or no longer identifies the records.
-            places = (
-                zip(*(cells_of(part.columns[f"_{name}"]) for name in names), strict=True) for part in parts
+    Raises:
+        ConfigError: The rows cannot be paired. The message describes them, and how to correct the function.
+    """
+    filled = [part for part in parts if part.size]
+    # An empty result without any column, as from a generator that yields nothing, drops all records.
+    if all(name in part.columns for part in filled or parts if part.size or part.columns for name in place):
+        owners = _owners_by_place(filled, given, place)
+    else:
+        count = sum(part.size for part in filled)
+        if count != len(given):
+            raise _unpaired_error(f"{count} rows for {len(given)} records", place)
+        if (proof := _proof_of_another_order(filled, given, naming)) is not None:
+            raise _unpaired_error(
+                f"rows that do not follow the order of the records, as {proof} shows", place
             )
-            return [positions[place] for part_places in places for place in part_places]
-    return None
+        owners = list(range(count))
+
+    _check_record_columns(filled, owners, given, naming, place)
+    return owners
 
 
-def _by_default_columns(parts: Sequence[Part], given: pa.Table) -> list[int] | None:
-    """Pair the rows of a filter by the record's columns that a function gets without ``record_columns``.
+def _unpaired_error(result: str, place: Sequence[str]) -> ConfigError:
+    copies = ", ".join(f'"{name}": batch["{name}"][rows]' for name in place)
+    return ConfigError(
+        f"{result}. To filter, split or sort, keep the columns {' and '.join(place)} unchanged in each row, "
+        f'as in {{{copies}, "result": results}}, where rows has the input position of each result. They are '
+        "not written. In a DataFrame they must be columns, so call reset_index() if they are in its index"
+    )
 
-    All of them must match, because the function may use one of these names for a result.
+
+def _owners_by_place(parts: Sequence[Part], given: pa.Table, place: Sequence[str]) -> list[int]:
+    given_places = zip(*(cells_of(given[name]) for name in place), strict=True)
+    positions = {given_place: at for at, given_place in enumerate(given_places)}
+    try:
+        return [
+            positions[row_place]
+            for part in parts
+            for row_place in zip(*(cells_of(part.columns[name]) for name in place), strict=True)
+        ]
+    except KeyError, TypeError:
+        problem = f"a row whose {' and '.join(place)} belong to no record of its batch"
+        raise _unpaired_error(problem, place) from None
+
+
+def _check_record_columns(
+    parts: Sequence[Part], owners: list[int], given: pa.Table, naming: Naming, place: Sequence[str]
+) -> None:
+    """Raise ConfigError if a column such as ``_key`` does not describe the record that its row is paired
+    with. Such a column is not written, so a result in it would be lost.
     """
-    given_columns = [cells_of(given[name]) for name in _IDENTIFYING_COLUMNS]
-    positions = {identity: at for at, identity in enumerate(zip(*given_columns, strict=True))}
-
-    owners = []
+    start = 0
     for part in parts:
-        kept_columns = [part.cast(name, given[name].type) for name in _IDENTIFYING_COLUMNS]
-        if any(column is None for column in kept_columns):
-            return None
-        for identity in zip(*map(cells_of, kept_columns), strict=True):
-            if identity not in positions:
-                return None
-            owners.append(positions[identity])
+        part_owners = owners[start : start + part.size]
+        start += part.size
+        is_paired_by_place = all(name in part.columns for name in place)
+        # A function may change ``_tombstone``, to delete a key.
+        for name in [name for name in part.columns if naming.record.get(name, "tombstone") != "tombstone"]:
+            expected = given[name].take(part_owners).combine_chunks()
+            if (column := part.cast(name, expected.type)) is not None and column.equals(expected):
+                continue
+            problem = (
+                f"other values in the column {name!r}, which describes the input record and is not written: "
+                "give a result another name"
+            )
+            raise ConfigError(problem) if is_paired_by_place else _unpaired_error(problem, place)
 
-    # A chunker may number its chunks in a column named offset, and those numbers may match by chance.
-    has_record_with_two_rows = len(set(owners)) < len(owners)
-    return None if has_record_with_two_rows else owners
 
+def _proof_of_another_order(parts: Sequence[Part], given: pa.Table, naming: Naming) -> str | None:
+    """Return what proves that returned row i does not belong to input row i, or None if nothing does.
 
-def _evidence_against_positions(
-    parts: Sequence[Part], input_rows: pa.Table, naming: Naming
-) -> Unclear | None:
-    """Return a reason to doubt that returned row i belongs to input row i, or None if there is none.
-
-    ``parts`` are the batches that the user's function has returned, with as many rows in total as its input
-    ``input_rows``. The function may still have reordered the rows, or repeated some and dropped others. The
-    evidence is a DataFrame's index, and the columns that the function has kept.
-
-    Reordering, or repetition in the record's own key or offset, decides at once. Other repetition may be
-    chance, so it counts only if no unchanged column confirms the pairing.
+    There are as many rows in ``parts`` as in ``given``.
     """
-    index_evidence = _evidence_in_index(parts, len(input_rows))
-    if index_evidence is Unclear.REORDERED:
-        return index_evidence
-    has_repeated_records = index_evidence is Unclear.UNPAIRED
-
-    # Two kinds of repetition are told apart. In a column that describes the record, such as its partition,
-    # repeats mean that rows were duplicated (``has_repeated_records``). In a field of the value, they may
-    # also be the function's real result, as with ``np.clip`` (``has_repeated_values``).
-    has_repeated_values = False
-    is_confirmed = False
-    for name, before, after in _comparable_columns(parts, input_rows):
+    proof = "the DataFrame's index" if _has_moved_labels(parts, len(given)) else None
+    for name, before, after in _kept_columns(parts, given):
         with suppress(pa.ArrowException):  # A few types cannot be sorted or counted.
-            is_unique = len(before.unique()) == len(before)
             if after.equals(before):
-                # An unchanged column proves the pairing only if no two of its values are equal.
-                is_confirmed |= is_unique
-            elif after.sort().equals(before.sort()):
-                return Unclear.REORDERED
-            elif is_unique or name.removeprefix("_") in ("key", "partition", "offset"):
-                # The column has changed. If it has only input values, some rows may have been repeated and
-                # others dropped. Columns that had duplicates to begin with are not tested, except for the
-                # three named above.
-                is_repeated = pc.all(pc.is_in(after, before.combine_chunks())).as_py()
-                if is_repeated and _identifies_record(name, before.type):
-                    return Unclear.UNPAIRED
-                if name in naming.record:
-                    has_repeated_records |= is_repeated
-                else:
-                    has_repeated_values |= is_repeated
-
-    if is_confirmed:
-        return None
-    if has_repeated_records:
-        return Unclear.UNPAIRED
-    return Unclear.REPEATED_VALUES if has_repeated_values else None
+                # An unchanged column in which all values differ settles the matter, whatever else has moved.
+                if len(before.unique()) == len(before):
+                    return None
+            elif after.sort().equals(before.sort()) and (
+                name in naming.record or not _negates(after, before)
+            ):
+                proof = proof or f"the column {name!r}"
+    return proof
 
 
-def _identifies_record(name: str, kind: pa.DataType) -> bool:
-    """Return whether a column is the record's own key or offset. Other columns may match by chance."""
-    return name in ("_key", "_offset") or (name, kind) == ("key", _KEY_TYPE)
+def _negates(after: pa.ChunkedArray, before: pa.ChunkedArray) -> bool:
+    """Return whether a column may be ``not x``, ``-x`` or ``1 - x``, which only look like a new order."""
+    kind = before.type
+    if not (pa.types.is_boolean(kind) or pa.types.is_integer(kind) or pa.types.is_floating(kind)):
+        return False
+    sums = pc.add(after.cast(pa.float64(), safe=False), before.cast(pa.float64(), safe=False))
+    return sums.drop_null().unique().to_pylist() in ([0], [1])
 
 
-def _evidence_in_index(parts: Sequence[Part], row_count: int) -> Unclear | None:
-    """Return whether a DataFrame's index shows reordered or repeated rows, or None if it shows neither."""
-    labels = parts[0].frame_index if len(parts) == 1 else None
-    if labels is None:
-        return None
+def _has_moved_labels(parts: Sequence[Part], row_count: int) -> bool:
+    """Return whether a DataFrame's index shows that the rows of the input were reordered or repeated."""
+    index = parts[0].frame_index if len(parts) == 1 else None
+    # An index with a name was made from a column, and does not hold the positions of the input rows.
+    if index is None or any(name is not None for name in index.names):
+        return False
 
+    labels = list(index)
     positions = list(range(row_count))
-    if labels != positions and {*labels} == {*positions}:
-        return Unclear.REORDERED
+    if {*labels} == {*positions}:
+        return labels != positions
     # explode() repeats labels. An index of only zeros instead comes from concatenating single rows.
-    if {*labels} != {0} and {*labels} < {*positions} and labels == sorted(labels):
-        return Unclear.UNPAIRED
-    return None
+    return {*labels} != {0} and {*labels} < {*positions} and labels == sorted(labels)
 
 
-def _comparable_columns(
+def _kept_columns(
     parts: Sequence[Part], given: pa.Table
 ) -> Iterator[tuple[str, pa.ChunkedArray, pa.ChunkedArray]]:
     """Yield the name, the input and the result of each flat column that the function has kept."""

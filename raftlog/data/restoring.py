@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from typing import Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import pyarrow.compute as pc
 
@@ -62,6 +62,41 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
         if _has_floats(field.type) or pa.types.is_temporal(field.type):
             rows = rows.set_column(number, field.name, _map_leaves(given.combine_chunks(), before, _restore))
     return rows
+
+
+def has_integers_with_nulls(column: Column) -> bool:
+    """Return whether NumPy would hold some of a column's integers, at any depth, as doubles."""
+    return next(_integers_with_nulls(column), None) is not None
+
+
+def with_exact_integers(arrays: dict[str, Any], rows: pa.Table) -> dict[str, Any]:
+    """Return the NumPy arrays of ``rows``, with Python objects in each column whose integers have lost digits
+    as doubles.
+    """
+    exact = {}
+    for name, column in zip(rows.column_names, rows.columns, strict=True):
+        limits = (
+            limit.as_py() for part in _integers_with_nulls(column) for limit in pc.min_max(part).values()
+        )
+        if any(abs(limit or 0) >= EXACT_MAX for limit in limits):
+            cells = column.to_pylist()
+            if pa.types.is_integer(column.type):  # A missing number is NaN in every other batch too.
+                cells = [np.nan if cell is None else cell for cell in cells]
+            exact[name] = np.fromiter(cells, object, len(cells))
+    return arrays | exact
+
+
+def _integers_with_nulls(column: Column) -> Iterator[Column]:
+    kind = column.type
+    if pa.types.is_integer(kind) and column.null_count:
+        yield column
+    elif pa.types.is_struct(kind):
+        for part in column.flatten():
+            yield from _integers_with_nulls(part)
+    elif is_list(kind):
+        yield from _integers_with_nulls(pc.list_flatten(column))
+    elif pa.types.is_map(kind):
+        yield from _integers_with_nulls(column.cast(pa.list_(pa.struct([kind.key_field, kind.item_field]))))
 
 
 def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataType]) -> None:

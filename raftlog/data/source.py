@@ -230,7 +230,7 @@ def read_topic(
     group: str | None = None,
     columns: Sequence[str] | None = None,
     schema: Schema | None = None,
-    on_error: OnError = "column",
+    on_error: OnError = "raise",
     isolation: Isolation = "read_committed",
     log: Log | None = None,
     archive: str | None = None,

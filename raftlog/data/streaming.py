@@ -476,7 +476,7 @@ def stream(
     start: Where = "earliest",
     columns: Sequence[str] | None = None,
     schema: Schema | None = None,
-    on_error: OnError = "column",
+    on_error: OnError = "raise",
     isolation: Isolation = "read_committed",
     max_rows: int = 1_000_000,
     max_bytes: int = 256 * 1024 * 1024,

@@ -1,8 +1,8 @@
 """Converts the column of raw values to the columns of a schema, and back.
 
-A record that does not match the schema has null in all of the schema's columns, the reason in ``_error`` and
-its raw bytes in ``_value``. If only one column cannot hold its value, the record keeps its other fields. A
-tombstone has null in all of these columns.
+With ``on_error="column"``, a record that does not match the schema has null in all of the schema's columns,
+the reason in ``_error`` and its raw bytes in ``_value``. If only one column cannot hold its value, the record
+keeps its other fields. A tombstone has null in all of these columns.
 """
 
 from __future__ import annotations
@@ -29,9 +29,11 @@ from raftlog.data.restoring import (
 from raftlog.errors import ConfigError, DeserializationError, InvalidRecord
 from raftlog.record.arrow import np, pa
 from raftlog.record.columns import SCHEMA
+from raftlog.schemas.declaring import advice_to_declare
 from raftlog.schemas.inferring import (
     disambiguating_type,
     lacks_names,
+    mixed_field,
     schema_for,
     shape_keeping_names,
 )
@@ -78,6 +80,9 @@ class TypedValues:
             values or no keys of its own.
         has_places: Whether to add :data:`PLACE_COLUMN` to the output.
         marks_nans: Whether to mark the NaNs in the values (see :mod:`~raftlog.data.restoring`).
+        allows_siblings: Whether inferred fields may have sibling columns. A table write checks those itself.
+        allows_mixed: Whether an inferred field of several types may become strings. A table write checks that
+            itself if it gets the rows without a transformation.
     """
 
     schema: ValueSchema
@@ -90,6 +95,8 @@ class TypedValues:
     borrowed: tuple[str, ...] = ()
     has_places: bool = False
     marks_nans: bool = False
+    allows_siblings: bool = False
+    allows_mixed: bool = False
 
     @cached_property
     def naming(self) -> Naming:
@@ -192,7 +199,7 @@ class TypedValues:
             keys = Keys(
                 schema_for(self.seen["key"], self._key_field_types(table_types), rules, keys.schema.kind)
             )
-        return replace(self, schema=schema, keys=keys)
+        return replace(self, schema=schema, keys=keys, allows_siblings=True, allows_mixed=is_direct)
 
     def _key_field_types(self, table_types: Mapping[str, pa.DataType]) -> dict[str, pa.DataType]:
         """Return the types of the fields in the table's column for the record's key, if that is a struct."""
@@ -259,8 +266,11 @@ class TypedValues:
         """Convert a table of raw records, with the columns in :attr:`wanted`, to the output columns.
 
         Raises:
-            DeserializationError: A record does not match the schema, and ``on_error`` is "raise".
+            DeserializationError: A record does not match the schema, and ``on_error`` is "raise". Or an
+                inferred field has values of several types.
         """
+        if len(table) and not self.allows_mixed:
+            self._check_inferred_types()
         columns, keys, invalid_rows = self.decode(table)
         if invalid_rows and self.on_error == "raise":
             raise unfit_error(table, *min(invalid_rows.items()))
@@ -276,14 +286,32 @@ class TypedValues:
         rows = self._output_table(table, columns, keys, invalid_rows)
         return _without(rows, invalid_rows) if self.on_error == "dead-letters" else rows
 
-    def convert_matching(self, table: pa.Table, skipped: Sequence[int]) -> tuple[pa.Table, dict[int, str]]:
-        """Convert the records that match the schema and are not skipped. Also return the error of each record
-        that does not match, and the loss of each row that lacks a part of its record.
+    def _check_inferred_types(self) -> None:
+        """Raise DeserializationError if an inferred column would hold other values as strings, or leave them
+        to a sibling column.
+
+        This is checked only when rows are read, because a write may first have given them its table's types.
+        ``on_error`` does not apply, because nothing says which of the types is the wrong one.
+        """
+        for name, objects in self.seen.items():
+            schema = self.schema if name == "value" or self.keys is None else self.keys.schema
+            assert isinstance(schema, JsonSchema), "only JSON is inferred"
+            if (path := mixed_field(schema, allows_siblings=self.allows_siblings)) is not None:
+                raise DeserializationError(
+                    f"cannot infer a column for field {path!r} of the {name}s, because no single type holds "
+                    "all of its values",
+                    hint=advice_to_declare(objects, "schema" if name == "value" else "key_schema"),
+                )
+
+    def convert_without(self, table: pa.Table, skipped: Sequence[int]) -> tuple[pa.Table, dict[int, str]]:
+        """Convert the records that are not skipped. Also return the reason for each record that does not
+        match the schema. Such a record has a row only if ``on_error`` is "column".
         """
         columns, keys, invalid_rows = self.decode(table)
         rows = self._output_table(table, columns, keys, invalid_rows)
-        misfits = [row for row, reason in invalid_rows.items() if not isinstance(reason, Loss)]
-        return _without(rows, [*misfits, *skipped]), invalid_rows
+        return _without(
+            rows, skipped if self.on_error == "column" else [*invalid_rows, *skipped]
+        ), invalid_rows
 
     def _output_table(
         self, table: pa.Table, columns: pa.StructArray, keys: pa.Array | None, invalid_rows: dict[int, str]
@@ -363,7 +391,8 @@ def unfit_error(table: pa.Table, row: int, reason: str) -> DeserializationError:
         topic=topic,
         partition=partition,
         offset=offset,
-        hint="pass on_error='column' to keep such records, with the reason in a column",
+        hint="correct the schema. Or pass on_error='column' to get such records as rows with the reason in "
+        "_error, or pass on_error='dead-letters' to a stream to set them aside",
     )
 
 

@@ -1,7 +1,7 @@
 """Finds the cells that a function has returned unchanged, so that they are written as they arrived.
 
-A column cannot hold every JSON value exactly. A field of several types becomes text, a map becomes a list of
-pairs, and an object gets the keys of the other records as nulls.
+A column cannot hold every JSON value exactly. An integer among fractions becomes a float, a map becomes a
+list of pairs, and an object gets the keys of the other records as nulls.
 """
 
 from __future__ import annotations
@@ -45,7 +45,9 @@ def is_exact(column: pa.ChunkedArray, field: Field | None) -> bool:
     if column.null_count or (field is not None and (field.is_json or field.takes_any)):
         return False
     if kinds.is_floating(kind):
-        return not pc.any(pc.is_nan(column.cast(pa.float64()))).as_py()
+        # A whole number may have been 3 or 3.0 in its record. NaN is not greater than anything.
+        numbers = column.cast(pa.float64())
+        return bool(pc.all(pc.greater(numbers, pc.floor(numbers))).as_py())
     if kinds.is_string(kind):  # An inferred column holds an unpaired surrogate as its escape.
         return not pc.any(pc.match_substring(column, "\\ud")).as_py()
     return bool(kinds.is_integer(kind) or kinds.is_boolean(kind))
@@ -61,6 +63,11 @@ def needs_source(field: Field) -> bool:
 
 def _has_bytes(field: Field) -> bool:
     return field.type == pa.binary() or any(map(_has_bytes, field.children))
+
+
+def has_floats(field: Field) -> bool:
+    """Return whether a field is a float, or contains one."""
+    return pa.types.is_floating(field.type) or any(map(has_floats, field.children))
 
 
 def declared_texts(column: pa.ChunkedArray, field: Field | None) -> list[msgspec.Raw]:
@@ -132,4 +139,4 @@ def is_same_cell(one: Any, other: Any) -> bool:
 
 def is_same_json(one: msgspec.Raw, other: msgspec.Raw) -> bool:
     """Return whether two JSON texts have the same value."""
-    return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
+    return bool(one == other or json.loads(bytes(one)) == json.loads(bytes(other)))

@@ -2,32 +2,25 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, get_args
 
-from raftlog.data.naming import PLAIN_COLUMNS, check_record_columns, warn_of_displaced
+from raftlog.data.naming import check_record_columns, place_of_records, warn_of_displaced
 from raftlog.data.surveying import survey, survey_latest
 from raftlog.data.typed import OnError, TypedValues
 from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.schemas.inferring import check_objects, schema_for
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.registry import Registry
-from raftlog.schemas.registry_client import UnknownSchema
-from raftlog.schemas.schema_arguments import schema_of
+from raftlog.schemas.schema_arguments import schema_of_topics
 from raftlog.schemas.shapes import Objects, Seen
-from raftlog.schemas.siblings import base_of, field_paths
 from raftlog.schemas.value_schema import ValueSchema
 
 if TYPE_CHECKING:
-    import pyarrow as pa
-
     from raftlog.api.extension import Log
     from raftlog.data.spans import Span
-
-logger = logging.getLogger("raftlog.data")
 
 
 def make_schema_resolver(
@@ -53,27 +46,20 @@ def make_schema_resolver(
                 "record_columns= and key_schema= require schema=; without a schema, use columns="
             )
         return None
-    # The record's attributes either keep their plain names (``columns``), or get a leading underscore
-    # (``marked``) if the user has passed record_columns=.
-    if record_columns is None:
-        plain = PLAIN_COLUMNS if columns is None else columns
-        return SchemaResolver(
-            schema,
-            topics,
-            columns=plain,
-            on_error=on_error,
-            marked=(),
-            key_schema=key_schema,
-            is_stream=is_stream,
-        )
-    if columns is not None:
+    if record_columns is not None and columns is not None:
         raise ConfigError("record_columns= and columns= are mutually exclusive")
+    if record_columns is None and columns is None:
+        # These are the columns that a function of ``log.process`` gets. The key is not among them unless it
+        # has a schema, because dropna() would remove every record without a key.
+        record_columns = (*(() if key_schema is None else ("key",)), *place_of_records(len(topics)))
+    # The record's attributes either keep their plain names (``columns``), or get a leading underscore
+    # (``marked``).
     return SchemaResolver(
         schema,
         topics,
-        columns=None,
+        columns=columns,
         on_error=on_error,
-        marked=check_record_columns(record_columns),
+        marked=check_record_columns(record_columns or ()),
         key_schema=key_schema,
         is_stream=is_stream,
     )
@@ -120,7 +106,7 @@ class SchemaResolver:
         self._marked = tuple(marked)
         self._on_error = on_error
         self._is_stream = is_stream
-        self._issued_warnings: set[str] = set()
+        self._displaced_fields: set[str] = set()
 
         # A schema of None must be inferred. ``_json_summaries`` then collects a summary of the JSON objects
         # for it.
@@ -166,7 +152,6 @@ class SchemaResolver:
                 check_objects(objects, "schema" if name == "value" else "key_schema")
 
         typed = self._build_decoder()
-        self._warn_of_other_topics(typed.schema)
         if without_objects := tuple(
             name for name, objects in self._json_summaries.items() if objects.is_empty
         ):
@@ -196,14 +181,12 @@ class SchemaResolver:
         self._scanned_offsets = scanned_offsets
 
     def _resolve_schema(self, name: str) -> ValueSchema | None:
-        return schema_of(self._schema_arguments[name], self._topics[0], name == "key")
+        return schema_of_topics(self._schema_arguments[name], self._topics, name == "key")
 
     def _build_decoder(self) -> TypedValues:
         for name, objects in self._json_summaries.items():
             before = self._inferred_schemas.get(name)
             self._inferred_schemas[name] = schema_for(objects, before=None if before is None else before.kind)
-            if before is not None and before.kind != self._inferred_schemas[name].kind:
-                _warn_of_new_siblings(before.kind, self._inferred_schemas[name].kind, objects)
 
         schemas = {name: resolved or self._inferred_schemas[name] for name, resolved in self._schemas.items()}
         keys = Keys(schemas["key"]) if "key" in schemas else None
@@ -215,62 +198,14 @@ class SchemaResolver:
             keys=keys,
             seen=self._json_summaries,
         )
-        for field in typed.naming.displaced:
-            if self._is_first_warning(field):
-                warn_of_displaced(field)
+        for field in {*typed.naming.displaced} - self._displaced_fields:
+            self._displaced_fields.add(field)
+            warn_of_displaced(field)
         return typed
-
-    def _warn_of_other_topics(self, schema: ValueSchema) -> None:
-        """Warn once if another of the topics has registered fields that ``schema`` lacks, because the columns
-        come from the first topic's schema only.
-        """
-        given = self._schema_arguments["value"]
-        # The topics have different schemas only if each uses its default subject in a registry.
-        if not isinstance(given, Registry) or given.subject is not None:
-            return
-
-        for topic in self._topics[1:]:
-            with suppress(UnknownSchema):
-                other = schema_of(given, topic)
-                if not other:
-                    continue
-                omitted_fields = [
-                    field.name for field in other.kind if schema.kind.get_field_index(field.name) < 0
-                ]
-                if omitted_fields and self._is_first_warning(f"{topic} {omitted_fields}"):
-                    logger.warning(
-                        "the columns come from topic %r, so the fields %s of topic %r are omitted: read "
-                        "that topic separately",
-                        self._topics[0],
-                        omitted_fields,
-                        topic,
-                    )
-
-    def _is_first_warning(self, what: str) -> bool:
-        is_first = what not in self._issued_warnings
-        self._issued_warnings.add(what)
-        return is_first
 
 
 def _check_on_error(on_error: OnError) -> None:
     if on_error not in get_args(OnError):
         raise ConfigError(
             f"on_error must be one of {', '.join(map(repr, get_args(OnError)))}, got {on_error!r}"
-        )
-
-
-def _warn_of_new_siblings(before: pa.StructType, now: pa.StructType, seen: Objects) -> None:
-    """Warn of each sibling column that a stream's batches have from now on."""
-    known = set(field_paths(before))
-    new = [path for path in field_paths(now) if path not in known and base_of(path[-1]) is not None]
-    in_records = set(field_paths(schema_for(seen).kind)) if new else set()
-    for path in new:
-        if path in in_records:
-            continue
-        logger.warning(
-            "field %r has values of another type than in the earlier batches of this stream. Those that do "
-            "not fit its column are in the new column %r. To choose the type, pass a schema as schema=, or "
-            "as create= when a table is created",
-            ".".join((*path[:-1], base_of(path[-1]) or "")),
-            ".".join(path),
         )

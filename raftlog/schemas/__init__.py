@@ -10,7 +10,8 @@ one by one and has the final say. ``json_schema.py`` combines both paths, and ``
 ``models.py`` reads pydantic models. Without a schema, ``shapes.py`` summarizes the values seen so far, and
 ``inferring.py`` chooses columns from that summary, within the limits of a table (``table_rules.py``).
 ``siblings.py`` names the extra columns for values that do not fit a field's own column.
-``strays.py`` keeps a record with an unusual type from changing the columns of ``log.process``.
+``strays.py`` keeps a record with an unusual type from changing the columns of ``log.process``, and
+``declaring.py`` writes the schema that a user should declare for such records.
 
 ``registry.py`` defines how users specify a schema registry, ``registry_client.py`` queries the registry, and
 ``framing.py`` finds the schema id in each value. ``avro_schema.py`` reads and writes Avro, subject to the

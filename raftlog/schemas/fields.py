@@ -45,6 +45,8 @@ class Field:
     """True if the column holds each value as JSON text, because the values can have different types."""
     takes_any: bool = False
     """True if the column holds strings unchanged, and all other values as JSON text."""
+    is_mixed: bool = False
+    """True if inference has made the column text only because no other type holds all of its values."""
     is_exact: bool = False
     """True if numbers that would lose digits are rejected. A double column then rejects integers that it
     cannot hold exactly. A 32-bit float column rejects every number that it cannot hold exactly. Any numeric
@@ -125,6 +127,8 @@ def _field_of(name: str, kind: pa.DataType) -> Field:
     error messages.
     """
     kinds = pa.types
+    if isinstance(kind, pa.JsonType):
+        return JSON_TEXT_FIELD
     if kinds.is_struct(kind):
         return struct_of([field_of(kind.field(number)) for number in range(kind.num_fields)])
     if is_list(kind):

@@ -2,7 +2,8 @@
 
 A new column gets the narrowest type that holds all values. A column that already exists, in a table or in the
 earlier batches of a stream, keeps its type, and the values that do not fit it go to sibling columns (see
-``siblings.py``). Every value that a summary covers therefore has a column.
+``siblings.py``). Every value that a summary covers therefore has a column. A read does not return siblings,
+or other values as strings, unless a table asks for them: :func:`mixed_field` finds such columns.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from raftlog.record.arrow import pa
 from raftlog.schemas.fields import Field, field_of, is_list, list_of, map_of, struct_of
 from raftlog.schemas.json_rows import EXACT_MAX
 from raftlog.schemas.json_schema import JsonSchema
-from raftlog.schemas.shapes import FIELDS_MAX, INT32_MAX, INT64_MAX, NonFinite, Objects, Shape
+from raftlog.schemas.shapes import FIELDS_MAX, INT32_MAX, INT64_MAX, NonFinite, Objects, Opaque, Shape
 from raftlog.schemas.siblings import DOUBLE_SUFFIX, TEXT_SUFFIX, alias_of, is_generated
 from raftlog.schemas.table_rules import TableRules
 
@@ -86,6 +87,24 @@ def schema_for(
             name, shape, field, names=seen.fields, table_types=existing_columns, rules=applied_rules
         )
     return JsonSchema(_closed_struct(children), more_fields=False)
+
+
+def mixed_field(schema: JsonSchema, *, allows_siblings: bool) -> str | None:
+    """Return the path of a field that holds other values as strings or has a forbidden sibling, or None."""
+    fields = schema.fields
+    # Kafka Connect wraps each value in these two fields. The first only describes the second, with the
+    # defaults of all its columns under one name.
+    if {field.key for field in fields} == {"schema", "payload"}:
+        fields = tuple(field for field in fields if field.key == "payload")
+
+    pending: list[tuple[tuple[str, ...], Field]] = [((field.name,), field) for field in fields]
+    for path, field in pending:  # The list grows until it has all nested fields.
+        if field.is_mixed or (field.is_sibling and not allows_siblings):
+            return ".".join((*path[:-1], field.key) if field.is_sibling else path)
+        if not field.is_sibling:
+            is_struct = pa.types.is_struct(field.type)
+            pending += [((*path, child.name) if is_struct else path, child) for child in field.children]
+    return None
 
 
 def lacks_names(shape: Shape, table_type: pa.DataType) -> bool:
@@ -265,7 +284,8 @@ def _field_for_column(
 def _field_for_scalar_column(shape: Shape, table_type: pa.DataType, rules: TableRules) -> Field:
     """Return the field for values that go to a column which is no struct, list or map with text keys."""
     if _is_text(table_type):
-        return _text_field(shape)
+        # A table's string column says that its owner wants text. Earlier batches say nothing of the kind.
+        return _inferred_text_field(shape) if rules is _EARLIER_BATCHES else _text_field(shape)
     if pa.types.is_integer(table_type) or pa.types.is_floating(table_type):
         return field_for_type(_numeric_type(shape, table_type, rules))
     if table_type == pa.uuid():
@@ -409,7 +429,7 @@ def _narrowest_field(shape: Shape) -> Field:
         return _narrowest_field_for_objects(shape)
     if kinds == {list}:
         item = _narrowest_field(shape.items or Shape())
-        return _any_value_field() if item.takes_any else _list_field(item)
+        return item if item.takes_any else _list_field(item)
 
     if kinds == {bool}:
         return field_for_type(pa.bool_())
@@ -417,7 +437,7 @@ def _narrowest_field(shape: Shape) -> Field:
         return field_for_type(pa.int64())
     if kinds <= _NUMBERS and shape.largest <= EXACT_MAX:
         return field_for_type(pa.float64())
-    return _text_field(shape)
+    return _inferred_text_field(shape)
 
 
 def _narrowest_field_for_objects(shape: Shape) -> Field:
@@ -426,7 +446,13 @@ def _narrowest_field_for_objects(shape: Shape) -> Field:
         return _closed_struct([_named(_narrowest_field(child), name) for name, child in shape.names.items()])
     item = _narrowest_field(shape.any_name)
     # If the items have mixed types, the whole map or list is stored as JSON text.
-    return _any_value_field() if item.takes_any else _map_field(item)
+    return item if item.takes_any else _map_field(item)
+
+
+def _inferred_text_field(shape: Shape) -> Field:
+    # An object or a list that cannot become columns, such as a very deep one, is still of its field's type.
+    is_opaque = Opaque in shape.kinds and shape.kinds <= {Opaque, dict, list}
+    return replace(_text_field(shape), is_mixed=not (is_opaque or shape.kinds <= _STRINGS))
 
 
 def _text_field(shape: Shape) -> Field:

@@ -76,6 +76,13 @@ def _encode_column(array: pa.Array, field: Field) -> pa.LargeStringArray:
 def _encode_floats(array: pa.Array) -> pa.LargeStringArray:
     """Encode floats. JSON has no NaN or infinity, so those become strings, as Kafka Connect writes them."""
     texts = array.cast(TEXT)
+    # pyarrow prints 3.0 as 3, which a reader would take for an integer.
+    numbers = array.cast(pa.float64())
+    is_whole = pc.equal(numbers, pc.floor(numbers))
+    if pc.any(is_whole).as_py():
+        is_whole = pc.fill_null(is_whole, False)
+        with_point = pc.replace_substring_regex(texts.filter(is_whole), r"^(-?\d+)$", r"\1.0")
+        texts = pc.replace_with_mask(texts, is_whole, with_point)
     if pc.any(pc.invert(pc.is_finite(array))).as_py():
         for printed, written in (("nan", '"NaN"'), ("inf", '"Infinity"'), ("-inf", '"-Infinity"')):
             texts = pc.if_else(pc.equal(texts, printed), pa.scalar(written, TEXT), texts)

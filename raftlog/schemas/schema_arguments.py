@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeAlias
 
 from raftlog.errors import ConfigError
@@ -10,7 +12,8 @@ from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import PlainSchema
 from raftlog.schemas.models import schema_of_model
 from raftlog.schemas.registry import Registry
-from raftlog.schemas.registry_client import Registered
+from raftlog.schemas.registry_client import Registered, UnknownSchema
+from raftlog.schemas.siblings import field_paths
 from raftlog.schemas.value_schema import ValueSchema
 from raftlog.util.visible import redact_address
 
@@ -67,6 +70,33 @@ def schema_of(given: Any, topic: str, of_keys: bool = False) -> ValueSchema | No
     if isinstance(given, str) and given == "json":
         return None
     raise _invalid_schema_error(given, of_keys)
+
+
+def schema_of_topics(given: Any, topics: Sequence[str], of_keys: bool = False) -> ValueSchema | None:
+    """Resolve the schema of topics that are read together, which is that of the first. See :func:`schema_of`.
+
+    Raises:
+        ConfigError: Another of the topics has registered a field that the first one lacks.
+    """
+    schema = schema_of(given, topics[0], of_keys)
+    # The topics have different schemas only if each uses its default subject in a registry.
+    if schema is None or not isinstance(given, Registry) or given.subject is not None:
+        return schema
+
+    known = set(field_paths(schema.kind))
+    for topic in topics[1:]:
+        paths: list[tuple[str, ...]] = []
+        with suppress(UnknownSchema):
+            paths += field_paths(_latest_registered_schema(given, topic, of_keys).kind)
+        if omitted := [".".join(path) for path in paths if path not in known]:
+            subject = f"{topics[0]}-{'key' if of_keys else 'value'}"
+            raise ConfigError(
+                f"the columns come from the schema of topic {topics[0]!r}, which lacks the fields {omitted} "
+                f"of topic {topic!r}",
+                hint="read the topics separately, or list a topic first that has all fields. To leave those "
+                f"fields out, pass Registry(url, subject={subject!r})",
+            )
+    return schema
 
 
 def _invalid_schema_error(given: Any, of_keys: bool) -> ConfigError:

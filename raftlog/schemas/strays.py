@@ -1,11 +1,10 @@
 """Infers the columns of a live topic, so that a record with an unusual type does not change them.
 
-The columns grow with the records, until a batch would give some field a second type and so turn it into
-strings. The records around that batch then decide between three cases:
+The columns grow with the records, until a batch would give some field a second type. No column holds both, so
+the records around that batch decide between two cases:
 
-- The second type is rare. Its records are *strays*, which do not match the schema.
-- Several records in a row have it. The data has changed, so the field's type is inferred again.
-- The types keep alternating. The field is *mixed*, and becomes a column of strings.
+- Several records in a row have the second type. The data has changed, so the field's type is inferred again.
+- Otherwise the records with the rarer type are *strays*, which do not match the schema.
 
 A struct field becomes a map if its objects have too many keys. An object that would cause this change is
 treated as a second type too.
@@ -20,6 +19,7 @@ from contextlib import suppress
 from itertools import groupby, takewhile
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from raftlog.schemas.declaring import advice_to_declare
 from raftlog.schemas.json_rows import EXACT_MAX, Unfit, load
 from raftlog.schemas.shapes import INT64_MAX, NAMES_MAX, NON_FINITE_TEXTS, NonFinite, Objects, Shape
 
@@ -35,10 +35,9 @@ _Types: TypeAlias = tuple[str, ...]
 
 CHANGED_AFTER: Final = 5
 """How many records in a row must have another type to show that the data has changed."""
-MIXED_SHARE: Final = 0.2
-"""A field is mixed if this share of its values are scattered ones of another type, and at least three."""
 HISTORY_RECORDS: Final = 200
 _HISTORY_BYTES: Final = 16 << 20
+_HUGE_INTEGER: Final = "an integer of more than 64 bits"
 _TYPE_NAMES: Final = {str: "a string", bool: "a boolean", dict: "an object", list: "a list"}
 
 
@@ -60,24 +59,15 @@ class LiveInference:
         self._summary = Objects()
         self._history: dict[Place, bytes] = {}
         """The latest values, in the order in which the worker has first received them."""
-        self._record_count = 0
 
     def admit(self, batch: Values) -> Admission | None:
         """Extend the columns for a batch. Return None if :meth:`judge` must decide instead."""
         if not batch:  # The records are all tombstones.
             return Admission(self._summary, {})
         trial = _extended(self._summary, batch.values())
-        if (
-            not self._record_count
-            or _mixed_paths(trial).keys() - self._settled_paths()
-            or self._paths_that_become_maps(trial)
-        ):
+        if not self._history or _mixed_paths(trial) or self._paths_that_become_maps(trial):
             return None
         return self._adopt(trial, batch, {}, None)
-
-    def _settled_paths(self) -> Iterable[_Path]:
-        # The first few records of a topic may look mixed by chance, so these paths are judged again.
-        return _mixed_paths(self._summary) if self._record_count >= HISTORY_RECORDS else ()
 
     def _paths_that_become_maps(self, seen: Objects) -> list[_Path]:
         known = _map_paths(self._summary)
@@ -96,8 +86,6 @@ class LiveInference:
         window = {**before, **self._history, **batch, **after}
         objects = _parse_valid(window)
         places = list(batch)
-        # These fields are already known to have mixed types, and are not judged again.
-        settled = self._settled_paths()
 
         # A misfit is any record in the window that does not have the type chosen for this batch. Those in the
         # batch are either strays, or belong in a later call because the data has changed. ``strays`` maps
@@ -115,11 +103,7 @@ class LiveInference:
             overall_summary = _extended(self._summary, fitting)
             window_summary = _extended(Objects(), fitting)
             mixed = _mixed_paths(overall_summary) | _mixed_paths(window_summary)
-            unjudged = [
-                (path, integer_max)
-                for path, integer_max in mixed.items()
-                if (path, integer_max) not in judged and path not in settled
-            ]
+            unjudged = [conflict for conflict in mixed.items() if conflict not in judged]
             if not unjudged:
                 break
             judged.update(unjudged)
@@ -134,6 +118,9 @@ class LiveInference:
         # first such record.
         end = next((place for place in places if place in misfits and place not in strays), None)
         admitted = {place: batch[place] for place in takewhile(lambda place: place != end, places)}
+        if strays:
+            advice = advice_to_declare(_extended(self._summary, window.values()))
+            strays = {place: f"{reason}: {advice}" for place, reason in strays.items()}
         return self._adopt(overall_summary, {**before, **admitted}, strays, end)
 
     def _judge_wide_objects(
@@ -177,14 +164,8 @@ class LiveInference:
                 _format_path(path),
             )
 
-        for path in _mixed_paths(overall_summary).keys() - _mixed_paths(self._summary):
-            logger.warning(
-                "field %s has values of several types, so its column holds strings; to choose the type "
-                "yourself, pass a pydantic model as schema=",
-                _format_path(path),
-            )
         # In the first batch, a map replaces no earlier column, so there is nothing to warn of.
-        if self._record_count:
+        if self._history:
             for path in self._paths_that_become_maps(overall_summary):
                 logger.warning(
                     "field %s has over %d different keys, so it becomes a map", _format_path(path), NAMES_MAX
@@ -195,7 +176,6 @@ class LiveInference:
     ) -> Admission:
         if seen != self._summary:
             self._summary = seen
-        self._record_count += len(values.keys() - self._history.keys())
 
         kept = list((self._history | dict(values)).items())[-HISTORY_RECORDS:]
         size = sum(len(value) for _, value in kept)
@@ -239,7 +219,7 @@ def _mixed_paths(seen: Objects) -> dict[_Path, int | None]:
         # Integers and floats can share a column, and the strings for NaN and infinity suit numbers and
         # strings.
         distinct_kinds = {int if kind is float else kind for kind in shape.kinds - {NonFinite}}
-        integer_max = EXACT_MAX if float in shape.kinds else INT64_MAX
+        integer_max = EXACT_MAX if shape.kinds & {float, NonFinite} else INT64_MAX
         if len(distinct_kinds) > 1:
             mixed[path] = None
         elif shape.largest > integer_max:
@@ -285,7 +265,9 @@ def _types_at(value: Any, path: _Path, integer_max: int | None) -> _Types:
     for item in _values_at(value, path):
         if item in (None, [], {}, *NON_FINITE_TEXTS):
             continue
-        if type(item) is int and integer_max is not None and abs(item) > integer_max:
+        if type(item) is int and not -INT64_MAX - 1 <= item <= INT64_MAX:
+            names.add(_HUGE_INTEGER)
+        elif type(item) is int and integer_max is not None and abs(item) > integer_max:
             names.add("a large integer")
         else:
             names.add(_TYPE_NAMES.get(type(item), "a number"))
@@ -299,46 +281,37 @@ def _judge_field(
     it.
 
     Return all records that have another type, and an error message for each stray in the batch, which is a
-    record whose type differs from that of its neighbours. Both are empty if the types are too mixed to choose
-    one.
+    record whose type differs from that of its neighbours.
     """
     types = {place: names for place, names in types.items() if names}
-    expected = _expected_types(types)
-    if expected is None:
-        return set(), {}
+    # No column holds a list whose items have several types, or a huge integer.
+    usable = {place: names for place, names in types.items() if len(names) == 1 and names != (_HUGE_INTEGER,)}
+    expected = _expected_types(usable)
 
     # The first record of the batch that has the field decides. If there is none, the newest record does.
-    newest_type = list(expected.values())[-1]
+    newest_type = next(reversed(expected.values()), ())
     chosen = next((expected[place] for place in batch if place in expected), newest_type)
     misfits = {place for place, names in types.items() if names != chosen}
-    reasons = {
-        place: f"{_format_path(path)} is {' and '.join(types[place])}, but "
-        f"{' and '.join(expected[place])} in the records around it; to choose the field's type yourself, or "
-        "to leave the field out, pass a "
-        "pydantic model as schema="
-        for place in batch
-        if types.get(place) != expected.get(place)
-    }
+    reasons = {}
+    for place in batch:
+        if types.get(place) != expected.get(place):
+            problem = "which no inferred column holds"
+            if place in expected:
+                problem = f"but {expected[place][0]} in the records around it"
+            reasons[place] = f"{_format_path(path)} is {' and '.join(types[place])}, {problem}"
     return misfits, reasons
 
 
-def _expected_types(types: Mapping[Place, _Types]) -> dict[Place, _Types] | None:
+def _expected_types(types: Mapping[Place, _Types]) -> dict[Place, _Types]:
     """Return the type that a field should have in each record, given the types that it does have, in record
     order.
 
-    A few records with an unusual type (strays) should have had the type of those around them. Return None if
-    the field is mixed, which means that other types are too common to be mistakes.
+    Records with an unusual type (strays) should have had the type of those around them.
     """
     counts = Counter(types.values())
     # In a tie, the string is the more likely stray, as with "n/a".
     usual = max(counts, key=lambda names: (counts[names], names != (_TYPE_NAMES[str],)), default=())
-    if len(usual) != 1:  # No record has a type, or the usual record has several.
-        return None
-
     runs = [(names, list(places)) for names, places in groupby(types, types.__getitem__)]
-    unusual_run_sizes = [len(places) for names, places in runs if names != usual]
-    if _is_mixed(unusual_run_sizes, usual_count=counts[usual]):
-        return None
 
     # A long run shows that the data has changed. A short run of an unusual type consists of strays, which
     # should have had the type of the last long run.
@@ -349,20 +322,3 @@ def _expected_types(types: Mapping[Place, _Types]) -> dict[Place, _Types] | None
             current = names
         expected |= dict.fromkeys(places, usual if names == usual else current)
     return expected
-
-
-def _is_mixed(unusual_run_sizes: list[int], *, usual_count: int) -> bool:
-    """Return whether a field has other types than its usual one too often for those to be mistakes.
-
-    Args:
-        unusual_run_sizes: The length of each run of consecutive records that have the same unusual type.
-        usual_count: The number of records that have the usual type.
-    """
-    total = usual_count + sum(unusual_run_sizes)
-    # A run of at least CHANGED_AFTER records with another type shows that the data has changed. The records
-    # in shorter runs are scattered.
-    scattered = sum(size for size in unusual_run_sizes if size < CHANGED_AFTER)
-    has_no_clear_majority = total < 2 * CHANGED_AFTER and scattered > max(1, usual_count / 2)
-    keeps_changing = sum(size >= CHANGED_AFTER for size in unusual_run_sizes) >= 3
-    has_many_scattered = scattered >= max(3, MIXED_SHARE * total)
-    return has_no_clear_majority or keeps_changing or has_many_scattered

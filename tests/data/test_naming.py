@@ -63,7 +63,13 @@ def test_fields_have_their_own_names(log, topic, caplog) -> None:
 
 
 def test_unprefixed_record_columns_are_kept_with_a_warning(log, topic, caplog) -> None:
-    assert read(log, topic)[0].column_names == [*USUAL, "value_timestamp", "value_value", "_error", "_value"]
+    assert read(log, topic, columns=USUAL)[0].column_names == [
+        *USUAL,
+        "value_timestamp",
+        "value_value",
+        "_error",
+        "_value",
+    ]
     assert caplog.text.count("pass record_columns=[…]") == 2
 
 

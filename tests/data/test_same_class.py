@@ -24,24 +24,24 @@ def results(log, topic):
         return {each.key: json.loads(each.value) for each in consumer.records(until="end")}
 
 
-def run_both(log, name, values, function, schema, record_columns=None, **settings):
+def run_both(log, name, values, function, schema, record_columns=("key",), **settings):
     """Return the results of ``log.process`` and those of Ray Data, by key."""
     for topic in (name, f"{name}-live", f"{name}-history"):
         log.create_topic(topic)
     with log.producer() as producer:
         for number, value in enumerate(values):
             producer.send(name, json.dumps(value).encode(), key=b"%d" % number)
-    columns = {"schema": schema, "record_columns": record_columns}
+    columns = {"schema": schema, "record_columns": [*record_columns, "partition", "offset"]}
     log.process(name, f"{name}-live", name, function, until="end", **columns, **settings).wait()
     rows = raftlog.read_topic(name, log=log, **columns)
     rows = rows.map_batches(function, compute=ray.data.ActorPoolStrategy(size=1), **settings)
-    key = "key" if record_columns is None else "_key"
-    raftlog.write_topic(rows, f"{name}-history", schema="json", key=key, log=log)
+    raftlog.write_topic(rows, f"{name}-history", schema="json", key="_key", log=log)
     return results(log, f"{name}-live"), results(log, f"{name}-history")
 
 
 @pytest.mark.parametrize(
-    ("batch_format", "record_columns"), [("numpy", ["key"]), ("pandas", None), ("pyarrow", ["key", "offset"])]
+    ("batch_format", "record_columns"),
+    [("numpy", ["key"]), ("pandas", ["key"]), ("pyarrow", ["key", "timestamp"])],
 )
 def test_the_class_gets_the_same_columns_and_writes_the_same_rows(log, batch_format, record_columns):
     class Post(BaseModel):
@@ -68,9 +68,8 @@ def test_the_class_gets_the_same_columns_and_writes_the_same_rows(log, batch_for
     live, history = run_both(
         log, batch_format, values, Describe, Post, record_columns, batch_size=3, batch_format=batch_format
     )
-    own = {"topic", "partition", "offset", "timestamp", "headers"}
     assert len(live) == 3
-    assert live == {key: {name: row[name] for name in row.keys() - own} for key, row in history.items()}
+    assert live == history
 
 
 def test_a_real_model_gives_the_same_vectors(log, monkeypatch):
@@ -94,9 +93,9 @@ def test_a_real_model_gives_the_same_vectors(log, monkeypatch):
     assert np.abs(vectors[0, 0] - vectors[1, 0]).max() > 1e-2
 
 
-def test_a_renamed_field_gets_its_name_back_in_both(log):
+def test_a_field_named_like_an_attribute_keeps_its_name_in_both(log):
     def double(batch):
-        return {"key": batch["key"], "value_timestamp": batch["value_timestamp"], "twice": batch["n"] * 2}
+        return {"_key": batch["_key"], "timestamp": batch["timestamp"], "twice": batch["n"] * 2}
 
     class Double:
         __call__ = staticmethod(double)

@@ -185,7 +185,7 @@ def test_rows_without_any_field_are_tombstones() -> None:
 
 def test_columns_are_cast_to_the_schema_or_rejected() -> None:
     assert write(pa.table({"id": pa.array([1], pa.int8())}), Order) == [
-        (None, b'{"id":1,"amount":0,"timestamp":null}')
+        (None, b'{"id":1,"amount":0.0,"timestamp":null}')
     ]
     with pytest.raises(ConfigError, match=r"requires the field 'id', but .*; the columns are x"):
         write(pa.table({"x": [1]}), Order)
@@ -216,7 +216,7 @@ def test_lists_of_numbers_from_numpy_are_written() -> None:
 def test_nulls_among_integers_from_numpy_are_written() -> None:
     batch = BlockAccessor.for_block(pa.table({"id": [1, None]})).to_batch_format("numpy")
     assert write(BlockAccessor.batch_to_arrow_block(batch), Order) == [
-        (None, b'{"id":1,"amount":0,"timestamp":null}'),
+        (None, b'{"id":1,"amount":0.0,"timestamp":null}'),
         (None, None),
     ]
     with pytest.raises(
@@ -263,15 +263,17 @@ def test_typed_rows_are_copied_between_topics_on_ray(log: raftlog.Log, topic: st
     def double(batch: dict[str, Any]) -> dict[str, Any]:
         return batch | {"amount": batch["amount"] * 2}
 
-    for batch in raftlog.stream(topic, group="typed", schema=Order, until="end", log=log):
+    for batch in raftlog.stream(
+        topic, group="typed", schema=Order, on_error="column", record_columns=["key"], until="end", log=log
+    ):
         good = batch.filter(lambda row: row["_error"] is None and row["id"] is not None).map_batches(double)
         raftlog.write_topic(
-            good, "typed-copy", schema=Order, key="key", commit=("typed", raftlog.offsets_of(batch)), log=log
+            good, "typed-copy", schema=Order, key="_key", commit=("typed", raftlog.offsets_of(batch)), log=log
         )
     with pytest.raises(ConfigError, match=r"works only with raftlog\.stream"):
         raftlog.read_topic(topic, schema=Order, on_error="dead-letters", log=log)
     rest = raftlog.stream(topic, group="rest", schema=Order, on_error="dead-letters", until="end", log=log)
-    assert [row["offset"] for batch in rest for row in batch.sort("offset").take_all()] == [0, 1, 3]
+    assert [row["_offset"] for batch in rest for row in batch.sort("_offset").take_all()] == [0, 1, 3]
     with log.consumer("typed.dead") as consumer:
         (letter,) = consumer.records(until="end")
     about = dict(letter.headers)
@@ -283,4 +285,4 @@ def test_typed_rows_are_copied_between_topics_on_ray(log: raftlog.Log, topic: st
     )
     assert about["dead.error"].startswith(b"Unfit: id: ")
     copy = raftlog.read_topic("typed-copy", schema=Order, log=log).sort("id").take_all()
-    assert [(row["id"], row["amount"], row["_error"]) for row in copy] == [(1, 3.0, None), (2, 0.0, None)]
+    assert [(row["id"], row["amount"]) for row in copy] == [(1, 3.0), (2, 0.0)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import accumulate, pairwise
 
 import pytest
@@ -31,7 +32,8 @@ def test_every_value_equals_duckdbs(log, span, hours) -> None:
     rows = []
     for start, end in pairwise([0, *accumulate(map(len, HOURS))][::hours]):
         spans = [span.between(start, end)]
-        typed = typing.of(log, spans, "read_committed")
+        # A field changes its type during the week, so decode as for a table that accepts siblings.
+        typed = replace(typing.of(log, spans, "read_committed"), allows_mixed=True)
         (task,) = TopicDatasource(log.bootstrap, spans, [], "read_committed", typed).get_read_tasks(1)
         rows += [as_expected(row) for table in task() for row in table.to_pylist()]
     wanted = expected(RECORDS)

@@ -100,22 +100,28 @@ def test_a_dropped_column_is_not_brought_back_by_the_original_bytes() -> None:
     assert json.loads(values[0].as_py()[5:]) == {"id": 1}
 
 
-def process(case: Case, function, monkeypatch) -> tuple[dict[int, Any], list[Any]]:
-    monkeypatch.setattr("raftlog.data.column_batches.schema_of", lambda *_: case.schema)
+def process(case: Case, function, monkeypatch, **settings) -> tuple[dict[int, Any], list[Any]]:
+    monkeypatch.setattr("raftlog.data.column_batches.schema_of_topics", lambda *_: case.schema)
     with ColumnWorld() as world:
         world.send([b"\xff", case.partial, case.whole])
-        world.call(function, batch_format="pyarrow", dead_letter_on=InvalidRecord)
+        world.call(function, batch_format="pyarrow", dead_letter_on=InvalidRecord, **settings)
         return world.results(), world.records(DEAD)
 
 
-def test_a_processor_that_reads_other_fields_gets_the_record(case, monkeypatch, caplog) -> None:
+def test_an_incomplete_row_does_not_fit(case, monkeypatch) -> None:
     results, dead = process(case, lambda batch: batch.select(["id"]), monkeypatch)
+    assert (results, [each.key for each in dead]) == ({2: {"id": 2}}, [b"0", b"1"])
+
+
+def test_a_processor_that_asks_for_it_gets_the_other_fields(case, monkeypatch) -> None:
+    results, dead = process(
+        case, lambda batch: batch.select(["id", "_error"]), monkeypatch, on_error="column"
+    )
     assert (results, [each.key for each in dead]) == ({1: {"id": 1}, 2: {"id": 2}}, [b"0"])
-    assert "1 of 2 rows lack a part of their record" in caplog.text
 
 
 def test_a_processor_that_copies_the_record_makes_a_dead_letter(case, monkeypatch) -> None:
-    results, dead = process(case, lambda batch: batch, monkeypatch)
+    results, dead = process(case, lambda batch: batch, monkeypatch, on_error="column")
     assert ([*results], [each.key for each in dead]) == ([2], [b"0", b"1"])
     assert case.named.encode() in b"".join(value for _, value in dead[1].headers)
 

@@ -149,7 +149,7 @@ class ParquetTarget:
         columns = before = extended(
             pa.schema([]), self._folder.columns(self._pipeline) or self._initial_schema
         )
-        origin = prepare_for_table(ds, columns or None, RULES)
+        origin = prepare_for_table(ds, columns or None, RULES, accepts_siblings="siblings" in self.accepted)
         types = InferredTypes(str(self), self._initial_schema, "siblings" in self.accepted)
         types.check_read(ds, origin, before)
         prefix = file_prefix(step)

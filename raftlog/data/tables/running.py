@@ -404,16 +404,15 @@ class TasksTarget(Generic[W]):
         """
         keyed = self._keyed
         columns = None if files is None else files.columns
+        prepare = partial(prepare_for_table, may_reject=True, accepts_siblings="siblings" in self.accepted)
         if keyed is None:
-            return prepare_for_table(ds, columns, self._table.rules, may_reject=True)
+            return prepare(ds, columns, self._table.rules)
         # A transformation of Debezium events gets no extra columns, because it does not have to keep any.
         is_direct = len(operators_of(ds)) == 1
         needed = () if keyed.is_debezium and not is_direct else keyed.record_columns
         if is_direct:
             needed = needed or ("key",)  # The tasks then find the records without keys.
-        return prepare_for_table(
-            ds, keyed.as_read(columns or pa.schema([])), self._table.rules, needed, may_reject=True
-        )
+        return prepare(ds, keyed.as_read(columns or pa.schema([])), self._table.rules, needed)
 
     def _check_maps(self, new: pa.Schema, present: pa.Schema) -> None:
         """Raise ConfigError, before the table changes, if the new columns would prevent upserts."""

@@ -11,7 +11,6 @@ from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, release_frames
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import ProcessingFailed
-from raftlog.processing.calling.batch_call import Reordered, RepeatedValues, Unpaired, may_repeat_calls
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.output import CallResult
 from raftlog.processing.calling.output_check import (
@@ -73,7 +72,6 @@ class CallOutcomes:
         self._abandoned_threads = abandoned_threads
         self._defer = defer
 
-        self._has_warned_of_order = False
         self._has_warned_of_threads = False
 
     def discard(self, items: Sequence[Item[Any]]) -> None:
@@ -89,19 +87,9 @@ class CallOutcomes:
         Halving isolates the records that cause the failure.
         """
         error = raised.error
-        # The first three errors mean that the function has returned, but that its results cannot be paired
-        # with the records. The batch is repeated in a way that allows the pairing.
-        if isinstance(error, Reordered):
-            self._call_again_reordered([items[at] for at in error.positions])
-        elif isinstance(error, Unpaired):
-            # No batch of this function can be paired, so use batches of one record from now on.
-            self._call_singly(items)
-        elif isinstance(error, RepeatedValues):
-            # Only this batch is ambiguous, so only its own records are repeated one at a time.
-            self._put_back_singly(items)
         # A single record has nothing left to halve. An invalid return value is a bug in the function, for
         # which ``conclude`` stops the worker.
-        elif len(items) == 1 or isinstance(error, InvalidReturnValue):
+        if len(items) == 1 or isinstance(error, InvalidReturnValue):
             await self.conclude(items[:1], [raised])
         elif not self._may_repeat_calls:
             # The batch cannot be halved, because no record may be passed twice.
@@ -111,11 +99,6 @@ class CallOutcomes:
         else:
             # This is the usual case, in which the records return to the queue in batches of half the size.
             self._repeat_in_halves(items, error)
-
-    def _put_back_singly(self, items: list[Item[Any]]) -> None:
-        """Queue the items that are still wanted again, each for a call of its own."""
-        self._stats.retries += len(items)
-        self._queue.put_back([item for item in items if not item.is_discarded], size=1)
 
     def _repeat_in_halves(self, items: list[Item[Any]], error: BaseException) -> None:
         """Repeat a failed batch, without the items that were discarded during the call."""
@@ -136,53 +119,8 @@ class CallOutcomes:
 
     @property
     def _may_repeat_calls(self) -> bool:
-        return may_repeat_calls(self._config)
-
-    def _call_singly(self, items: list[Item[Any]]) -> None:
-        """Pass one record at a time from now on, so that all rows of a call belong to its record."""
-        if not self._may_repeat_calls:
-            raise self._report.invalid_return_error(items[0].record, InvalidReturnValue(Unpaired.ADVICE))
-
-        if self._queue.size > 1:
-            self._queue.size = 1
-            log.warning(
-                "group %s now calls its function with one record at a time, because it has returned %s",
-                self._group,
-                Unpaired.ADVICE,
-            )
-
-        self._stats.retries += len(items)
-        self._queue.put_back([item for item in items if not item.is_discarded])
-
-    def _call_again_reordered(self, items: list[Item[Any]]) -> None:
-        """Repeat a batch whose list the function has reordered, because the results could be in either order.
-
-        ``items`` are in the order in which the function has left its list, and are repeated in that order. A
-        function that sorts then leaves the list as it is, so its results can be paired. If the function
-        reorders the list again, the records are passed one at a time.
-        """
-        advice = "sort a copy, and return the results in the order in which you receive the records"
-        if not self._may_repeat_calls:
-            problem = (
-                f"results after reordering its list, so it is unclear which record each belongs to: {advice}"
-            )
-            raise self._report.invalid_return_error(items[0].record, InvalidReturnValue(problem))
-
-        if not self._has_warned_of_order:
-            self._has_warned_of_order = True
-            log.warning(
-                "group %s: the function has reordered its list of records, so it is unclear which record "
-                "each result belongs to, and such batches are processed again: %s",
-                self._group,
-                advice,
-            )
-
-        self._stats.retries += len(items)
-        # If all these records were in a reordered batch before, the function does not simply sort them.
-        is_second_time = all(item.was_reordered for item in items)
-        self._queue.put_back(items, size=1 if is_second_time else len(items))
-        for item in items:
-            item.was_reordered = True
+        """Whether the function may be called again for a record that it has already seen."""
+        return self._config.semantics != "at-most-once" or bool(self._config.retries)
 
     async def conclude(self, items: list[Item[Any]], results: list[CallResult]) -> None:
         """Pass the result of one call for each of these items to the failure policy.

@@ -39,9 +39,9 @@ def stored(feed: Feed) -> list[Any]:
     return without_nulls(feed.lake.table().sort_by("id").to_pylist(maps_as_pydicts="strict"))
 
 
-@pytest.mark.quick_cases("materialize-parquet")
+@pytest.mark.quick_cases("transformed-parquet")
 @kinds("iceberg", "delta", "parquet")
-@pytest.mark.parametrize("through", [None, transformed, LocalDataset.materialize])
+@pytest.mark.parametrize("through", [None, transformed])
 def test_values_of_another_type_go_to_sibling_columns(feed: Feed, through: Any) -> None:
     feed.step({"id": 1, "price": 10, "to": {"zip": 53111}}, through=through)
     later = [{"id": 2, "price": 10.5, "to": {"zip": "LS1"}}, {"id": 3, "price": 11, "to": {"zip": 7}}]
@@ -311,7 +311,7 @@ def random_value(random: Random, marks: list[str], depth: int) -> Any:
 @pytest.mark.parametrize("seed", range(min(inputs(9), 90)))
 def test_random_records_lose_no_value(feed: Feed, letters: list[bytes], seed: int) -> None:
     random, marks = Random(seed), []
-    through = [None, transformed, LocalDataset.materialize][seed % 3]
+    through = None if seed % 3 else transformed
     options = {"key": "id", "delete": None} if seed % 2 and feed.lake.kind != "parquet" else {}
     options["accept"] = "siblings"
     for batch in range(6):

@@ -57,7 +57,7 @@ def test_a_load_with_read_topic_is_protected_too(feed, monkeypatch):
     monkeypatch.setattr(source, "dataset_of", LocalDataset.reading)
     monkeypatch.setattr(source, "check_ray", lambda: None)
     send(feed, 10)
-    ds = raftlog.read_topic(feed.name, group=feed.group, schema=Misspelt, log=feed.log)
+    ds = raftlog.read_topic(feed.name, group=feed.group, schema=Misspelt, on_error="column", log=feed.log)
     with pytest.raises(DeserializationError, match="fits none of 10 records"):
         feed.lake.write(ds, create=True, commit=(feed.group, raftlog.offsets_of(ds)), log=feed.log)
     load(feed)

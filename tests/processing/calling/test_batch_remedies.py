@@ -12,14 +12,11 @@ import pytest
 from pydantic import BaseModel
 
 from raftlog.errors import InvalidRecord
-from tests.client.transaction_kit import TOPIC
 from tests.processing.calling.column_kit import ColumnWorld
 
 pytestmark = [pytest.mark.filterwarnings("ignore:::ray"), pytest.mark.slow]
 
 PAGE = Path(__file__).parents[3] / "docs/reference/batches.md"
-PLACE = ["partition", "offset"]
-REPLY = {"role": "assistant", "content": "ok"}
 
 
 class Titled(BaseModel):
@@ -55,15 +52,19 @@ def chats(period: int) -> list[dict]:
 
 def sort_by_length(batch):
     order = np.argsort([len(text) for text in batch["text"]])
-    kept = {name: batch[name][order] for name in ("_partition", "_offset") if name in batch}
+    kept = {name: batch[name][order] for name in ("_partition", "_offset")}
     return kept | {"answer": [text.upper() for text in batch["text"][order]]}
 
 
 def split_into_words(batch):
     words = [text.split() for text in batch["text"]]
     counts = list(map(len, words))
-    kept = {name: np.repeat(batch[name], counts) for name in ("_partition", "_offset") if name in batch}
+    kept = {name: np.repeat(batch[name], counts) for name in ("_partition", "_offset")}
     return kept | {"word": [word for some in words for word in some]}
+
+
+def without_place(function):
+    return lambda batch: {name: column for name, column in function(batch).items() if name[0] != "_"}
 
 
 def redact_in_place(rows):
@@ -73,43 +74,17 @@ def redact_in_place(rows):
 
 
 LIMITS = {
-    "dropna": Limit(
-        [{"x": at or None} for at in range(6)],
-        lambda value: value if value["x"] else None,
-        lambda rows: rows.dropna(),
-        {"batch_format": "pandas"},
-        remedy_function=lambda rows: rows.dropna(subset=["x"]),
-    ),
-    "drop_null": Limit(
-        [{"x": at or None} for at in range(6)],
-        lambda value: value if value["x"] else None,
-        lambda rows: rows.drop_null(),
-        {"batch_format": "pyarrow"},
-        remedy_function=lambda rows: rows.drop_columns(["_error", "_value"]).drop_null(),
-    ),
     "sort": Limit(
         [{"text": "x" * (6 - at)} for at in range(6)],
         lambda value: {"answer": value["text"].upper()},
-        sort_by_length,
-        remedy_settings={"record_columns": PLACE},
+        without_place(sort_by_length),
+        remedy_function=sort_by_length,
     ),
     "chunker": Limit(
         [{"text": text} for text in ("a1 a2", "", "c1")],
         lambda value: {"word": value["text"].split()[-1]} if value["text"] else None,  # a key's last row
-        split_into_words,
-        remedy_settings={"record_columns": PLACE},
-    ),
-    "groupby": Limit(
-        [{"user": f"u{at * 5 % 6}", "x": at} for at in range(6)],
-        lambda value: {"total": value["x"]},
-        lambda rows: rows.groupby("user").agg(total=("x", "sum")),
-        {"batch_format": "pandas"},
-        lambda rows: (
-            rows.groupby(["user", "_partition", "_offset"], as_index=False)
-            .agg(total=("x", "sum"))
-            .drop(columns="user")
-        ),
-        {"record_columns": PLACE},
+        without_place(split_into_words),
+        remedy_function=split_into_words,
     ),
     "edit in place": Limit(
         [{"meta": {"email": f"u{at}@example.org"}} for at in range(6)],
@@ -117,18 +92,6 @@ LIMITS = {
         redact_in_place,
         {"batch_format": "pandas"},
         remedy_function=lambda rows: rows.assign(meta=[meta | {"email": "***"} for meta in rows["meta"]]),
-    ),
-    "result named topic": Limit(
-        [{"id": at} for at in range(6)],
-        lambda value: value | {"topic": TOPIC},
-        lambda batch: {name: batch[name].copy() for name in batch} | {"topic": [TOPIC] * len(batch["id"])},
-        remedy_settings={"record_columns": []},
-    ),
-    "large integers": Limit(
-        [{"reply_to": 1234567890123456789 + at if at % 3 else None} for at in range(6)],
-        lambda value: {"parent": value["reply_to"]},
-        lambda batch: {"parent": batch["reply_to"]},
-        remedy_settings={"batch_format": "pyarrow"},
     ),
     "always null": Limit(
         [{"text": "abc", "title": None}] * 6,
@@ -149,20 +112,6 @@ LIMITS = {
         lambda batch: {"n": [len(text) for text in batch["text"]]},
         {"dead_letter_on": InvalidRecord},
         remedy_settings={"schema": Titled},
-    ),
-    "mixed field": Limit(
-        chats(period=3),
-        lambda value: {"messages": [*value["messages"], REPLY]},
-        lambda batch: {"messages": [[*messages, REPLY] for messages in batch["messages"]]},
-        {},
-        lambda batch: {"messages": [[*map(json.loads, messages), REPLY] for messages in batch["messages"]]},
-        {"schema": Chat},
-    ),
-    "conversion to strings": Limit(
-        [{"zip": 10000 + at if at % 2 else f"LS{at}"} for at in range(12)],
-        lambda value: {"postcode": str(value["zip"])},
-        lambda batch: {"zip": [str(code) for code in batch["zip"]]},
-        remedy_function=lambda batch: {"postcode": [str(code) for code in batch["zip"]]},
     ),
     "different keys": Limit(
         [{"meta": {"page": at} if at % 2 else {"lang": "en"}} for at in range(6)],
@@ -198,12 +147,10 @@ def test_the_remedy_gives_the_right_results(name):
     with_remedy = run(limit, limit.remedy_function or limit.function, limit.settings | limit.remedy_settings)
 
     assert with_remedy == expected
-    if name == "conversion to strings":  # Its remedy changes the field's name, so compare only the values.
-        without_remedy = {at: {"postcode": row["zip"]} for at, row in without_remedy.items()}
     assert without_remedy != expected, "the limit is gone, so remove it from the page"
 
 
 def test_each_row_of_the_table_has_a_case():
     table = PAGE.read_text().partition("## Limits and their remedies")[2]
     rows = [line for line in table.splitlines() if line.startswith("| ")][2:]
-    assert len(rows) == len(LIMITS) - 2  # Two rows have two cases each.
+    assert len(rows) == len(LIMITS) - 1  # One row has two cases.

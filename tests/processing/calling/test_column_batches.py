@@ -5,9 +5,7 @@ from __future__ import annotations
 import base64
 
 import numpy as np
-import pandas as pd
 import pyarrow as pa
-import pyarrow.compute as pc
 import pytest
 from pydantic import Base64Bytes, BaseModel
 
@@ -15,8 +13,8 @@ from raftlog import regroup
 from raftlog.data.cells import cells_of
 from raftlog.errors import ConfigError, InvalidRecord, ProcessingFailed
 from raftlog.serde import json as json_serde
-from tests.client.transaction_kit import TOPIC
-from tests.processing.calling.column_kit import DEAD, FORMATS, ColumnWorld
+from tests.client.transaction_kit import OTHER, TOPIC
+from tests.processing.calling.column_kit import DEAD, FORMATS, ColumnWorld, Text
 
 pytestmark = pytest.mark.filterwarnings("ignore:::ray")
 
@@ -29,6 +27,10 @@ def world():
 
 def texts(count):
     return [{"text": "x" * number} for number in range(count)]
+
+
+def copied(batch):
+    return {name: column.copy() for name, column in batch.items()}
 
 
 def lengths(batch):
@@ -105,7 +107,7 @@ def test_a_row_that_json_cannot_hold_is_a_dead_letter_alone(world):
         (lambda batch: None, "type NoneType"),
         (lambda batch: {"n": 1}, "type int as the column 'n'"),
         (lambda batch: {"n": [1] * 4, "model": "tiny"}, "type str as the column 'model'"),
-        (lambda batch: {"key": batch["key"]}, "only the record's own columns"),
+        (lambda batch: {"_offset": batch["_offset"]}, "only the record's own columns"),
     ],
 )
 def test_a_wrong_result_stops_the_worker_and_consumes_nothing(world, function, message):
@@ -172,7 +174,8 @@ def test_a_batch_function_without_a_sink_may_return_none(world, columns):
         ({"batch_format": None}, "requires batch_format"),
         ({"batch_size": None}, "requires batch_size"),
         ({"schema": dict}, "must be a pydantic model"),
-        ({"schema": None, "record_columns": ["key"]}, "requires schema"),
+        ({"batch_format": None, "schema": None, "record_columns": ["key"]}, "requires batch_format"),
+        ({"schema": None, "on_error": "column"}, "requires batch_format and schema"),
         ({"value_serializer": json_serde}, "cannot be passed"),
         ({"num_gpus": 1}, r'actor_options=\{"num_gpus"'),
         ({"concurrency": 2}, "pass workers="),
@@ -184,21 +187,6 @@ def test_a_batch_function_without_a_sink_may_return_none(world, columns):
 def test_conflicting_arguments_are_rejected(world, settings, message):
     with pytest.raises(ConfigError, match=message):
         world.call(lengths, **settings)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("batch_format", "function"),
-    [
-        ("pandas", lambda rows: rows.sort_values("likes").assign(y=lambda each: each.likes * 10)[["y"]]),
-        ("pandas", lambda rows: pd.DataFrame({"likes": [1, 2, 3], "y": [10, 20, 30]}).merge(rows[["likes"]])),
-        ("pyarrow", lambda rows: rows.append_column("y", pc.multiply(rows["likes"], 10)).sort_by("likes")),
-    ],
-)
-def test_reordered_rows_are_not_written_under_other_keys(world, batch_format, function):
-    world.send([{"text": "", "likes": likes} for likes in (3, 1, 2)])
-    world.call(function, batch_format=batch_format)
-    assert {at: row["y"] for at, row in world.results().items()} == {0: 30, 1: 10, 2: 20}
 
 
 @pytest.mark.slow
@@ -246,15 +234,11 @@ def test_nulls_in_lists_survive_numpy(world):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("batch_format", FORMATS)
-def test_a_renamed_field_gets_its_name_back(world, batch_format, caplog):
-    event = {"timestamp": 2024, "key": "a", "value": 1.5, "_error": "none"}
+def test_a_field_may_be_named_like_a_column_of_the_record(world, batch_format):
+    event = {"timestamp": 2024, "key": "a", "value": 1.5, "_offset": -1, "_error": "none"}
     world.send([event] * 3)
     world.call(lambda batch: batch, schema="json", batch_format=batch_format, batch_size=1)
     assert world.results() == dict.fromkeys(range(3), event)
-    warnings = [each for each in caplog.messages if "'value_timestamp'" in each]
-    assert len(warnings) == 1
-    assert "record_columns=[]" in warnings[0]
-    assert " columns=" not in warnings[0]
 
 
 @pytest.mark.slow
@@ -262,40 +246,8 @@ def test_a_renamed_field_gets_its_name_back(world, batch_format, caplog):
 @pytest.mark.parametrize("keeps_batch", [False, True])
 def test_a_result_named_topic_is_written(world, label, keeps_batch):
     world.send(texts(3))
-    world.call(lambda batch: (batch if keeps_batch else {}) | {"topic": [label] * len(batch["text"])})
+    world.call(lambda batch: (copied(batch) if keeps_batch else {}) | {"topic": [label] * len(batch["text"])})
     assert [row["topic"] for row in world.results().values()] == [label] * 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("batch_format", "classify"),
-    [
-        ("pandas", lambda rows: rows.assign(topic=TOPIC)),
-        ("pandas", lambda rows: rows.assign(topic=rows["text"])),
-        ("pyarrow", lambda rows: pa.table({"topic": rows["text"]})),
-        ("pyarrow", lambda rows: rows.drop_columns("topic").append_column("topic", rows["text"])),
-    ],
-)
-def test_a_result_named_topic_that_equals_the_sources_name_is_written(world, batch_format, classify):
-    world.send([{"text": TOPIC}] * 2)
-    world.call(classify, batch_format=batch_format)
-    assert [row["topic"] for row in world.results().values()] == [TOPIC] * 2
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("batch_format", "keep"),
-    [
-        ("pandas", lambda rows: rows[["topic", "text"]]),
-        ("pandas", lambda rows: rows[rows["text"] == "a"]),
-        ("pyarrow", lambda rows: rows.select(["topic", "text"])),
-        ("pyarrow", lambda rows: rows.take([0])),
-    ],
-)
-def test_the_records_own_topic_is_not_written(world, batch_format, keep):
-    world.send([{"text": "a"}])
-    world.call(keep, schema="json", batch_format=batch_format)
-    assert world.results() == {0: {"text": "a"}}
 
 
 NESTED = [
@@ -341,13 +293,6 @@ def test_the_items_of_an_exploded_list_do_not_get_the_keys_of_other_records(worl
 
 
 @pytest.mark.slow
-def test_a_result_does_not_replace_a_renamed_field(world):
-    world.send([{"topic": "given"}])
-    world.call(lambda rows: rows.assign(topic="found"), schema="json", batch_format="pandas")
-    assert world.results() == {0: {"topic": "found", "value_topic": "given"}}
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("batch_format", ["numpy", "pandas"])
 def test_a_dict_that_the_function_changes_in_place_is_written_with_the_change(world, batch_format):
     def stamp(batch):
@@ -370,10 +315,57 @@ def test_the_errors_advice_for_an_image_in_a_column_works(world):
 
     def copy(batch):
         assert list(batch["image"]) == [png] * len(batch["image"])
-        copies = [png if key == b"0" else base64.b64encode(png).decode() for key in batch["key"]]
+        copies = [base64.b64encode(png).decode() if offset else png for offset in batch["_offset"]]
         return batch | {"copy": copies}
 
     world.call(copy, schema=Photo, dead_letter_on=InvalidRecord)
     assert world.results() == {1: dict.fromkeys(["image", "copy"], base64.b64encode(png).decode())}
     (dead,) = world.records(DEAD)
     assert b"b64encode" in b"".join(value for _, value in dead.headers)
+
+
+@pytest.mark.parametrize(
+    ("settings", "names"),
+    [
+        ({}, ["_partition", "_offset", "text", "likes", "at"]),
+        ({"schema": "json", "record_columns": ["key"]}, ["_key", "_partition", "_offset", "text"]),
+        ({"schema": None}, ["value", "_partition", "_offset"]),
+        ({"on_error": "column"}, ["_partition", "_offset", "text", "likes", "at", "_error", "_value"]),
+    ],
+)
+def test_a_batch_has_no_column_that_the_program_has_not_requested(world, settings, names):
+    seen = []
+    world.send(texts(2))
+    world.call(seen.extend, sink=None, **settings)
+    assert seen == names
+
+
+def test_an_output_has_the_timestamp_of_the_record_that_it_is_paired_with(world):
+    async def send():
+        async with world.log() as log, log.producer() as producer:
+            for at, value in enumerate([*texts(3), None]):
+                await producer.send(TOPIC, value, key=at, partition=0, timestamp_ms=1000 * (at + 1))
+
+    world.run(send())
+    world.call(lambda rows: rows.take([2, 0, 2]), batch_format="pyarrow")
+    found = sorted((int(record.key), record.timestamp_ms) for record in world.records(OTHER))
+    assert found == [(0, 1000), (2, 3000), (2, 3000), (3, 4000)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("schema", [Text, "json"])
+def test_with_on_error_column_the_function_can_repair_a_record(world, schema):
+    def repair(batch):
+        pairs = zip(batch["text"], batch["_value"], strict=True)
+        return {"text": [text if raw is None else raw.decode() for text, raw in pairs]}
+
+    world.send([{"text": "a"}, b"bare"])
+    world.call(repair, schema=schema, on_error="column")
+    assert world.results() == {0: {"text": "a"}, 1: {"text": "bare"}}
+
+
+@pytest.mark.slow
+def test_with_on_error_column_a_row_of_nulls_is_not_written_while_it_has_its_error(world):
+    world.send([{"text": "a"}, b"bare"])
+    world.call(lambda batch: batch, on_error="column", dead_letter_on=InvalidRecord)
+    assert ([*world.results()], world.read(DEAD)) == ([0], [b"bare"])

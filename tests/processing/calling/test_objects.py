@@ -114,12 +114,11 @@ def reverses_and_keeps_the_old_order(records):
 
 @pytest.mark.quick_cases("reverses_and_keeps_the_old_order")
 @pytest.mark.parametrize("function", [sorts_and_follows_the_new_order, reverses_and_keeps_the_old_order])
-def test_results_keep_their_records_if_the_function_reorders_its_list(world, function, caplog):
-    world.process(function, batch_size=3)
+def test_a_function_that_reorders_its_list_stops_the_worker_until_it_sorts_a_copy(world, function):
+    with pytest.raises(InvalidRecord, match=r"reordering its list.*sort a copy"):
+        world.process(function, batch_size=3)
+    world.process(lambda records: reverses_and_keeps_the_old_order(list(records)), batch_size=3)
     assert world.values() == ["0", "1", "2"]
-    assert caplog.text.count("has reordered its list") == 1
-    with pytest.raises(InvalidRecord, match="reordering its list"):
-        world.process(function, names=("in", "out", "other"), batch_size=3, semantics="at-most-once")
 
 
 @pytest.mark.slow

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 
+import pyarrow as pa
 import pytest
 
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.errors import InvalidRecord, RequestTimeout
+from raftlog.errors import InvalidRecord, ProcessingFailed, RequestTimeout
 from raftlog.schemas.inferring import schema_for
 from raftlog.schemas.strays import LiveInference
 from tests.client.transaction_kit import OTHER, TOPIC
@@ -27,7 +29,7 @@ def types_of(amounts, batch_size, has_backlog):
         end = len(found) + batch_size
         batch, after = dict(values[len(found) : end]), dict(values[end : end + 200] if has_backlog else ())
         admitted = inference.admit(batch) or inference.judge(batch, {}, after)
-        kind = str(schema_for(admitted.seen).kind.field("amount").type)
+        kind = next((str(field.type) for field in schema_for(admitted.seen).kind), "no column")
         places = [place for place in batch if admitted.end is None or place < admitted.end]
         found += [None if place in admitted.strays else kind for place in places]
     return found
@@ -85,18 +87,20 @@ def test_a_steady_trickle_of_strays_never_makes_a_field_mixed():
     assert set(types_of(amounts, 32, has_backlog=True)) == {"int64", None}
 
 
-@pytest.mark.parametrize("amounts", [[1, "a"] * 2, [1, 2, "a"] * 10, ([1] * 6 + ["a"] * 6) * 4])
+@pytest.mark.parametrize(
+    "amounts", [[1, "a"] * 20, [1, 2, "a"] * 10, [1, "a", "b"] * 10, ([1] * 6 + ["a"] * 6) * 4]
+)
 @pytest.mark.parametrize("batch_size", [1, 64])
-def test_a_mixed_field_is_strings(amounts, batch_size):
-    assert set(types_of(amounts, batch_size, has_backlog=True)) == {"string"}
+@pytest.mark.parametrize("has_backlog", [False, True])
+def test_a_number_never_arrives_as_a_string(amounts, batch_size, has_backlog):
+    found = set(zip(map(type, amounts), types_of(amounts, batch_size, has_backlog), strict=True))
+    assert found <= {(int, "int64"), (str, "string"), (int, None), (str, None)}
+    assert {kind for _, kind in found} != {None}
 
 
-def test_a_live_field_that_turns_out_to_be_mixed_becomes_strings(caplog):
-    found = types_of([1, "a"] * 20, 1, has_backlog=False)
-    assert found == ["int64", None, "int64"] + ["string"] * 37
-    (warning,) = caplog.messages
-    assert warning.startswith("field amount has values of several types, so its column holds strings")
-    assert "schema=" in warning
+@pytest.mark.parametrize("amount", [2**70, [1, "a"]])
+def test_a_value_that_no_column_holds_is_a_stray_even_if_it_is_usual(amount):
+    assert types_of([amount] * 10, 4, has_backlog=True) == [None] * 10
 
 
 @pytest.mark.parametrize("batch_size", [1, 7, 64])
@@ -173,3 +177,13 @@ def test_a_worker_that_cannot_read_around_its_batch_waits_and_does_not_guess(wor
     world.send([{"amount": each} for each in ("n/a", 1, 2, 3)])
     world.call(double, schema="json", dead_letter_on=InvalidRecord, batch_size=1)
     assert (doubled(world), failures) == ([2, 4, 6], [])
+
+
+@pytest.mark.slow
+def test_a_mixed_field_stops_the_run_and_the_schema_in_the_error_works(world):
+    world.send([{"amount": at if at % 3 else str(at)} for at in range(30)])
+    with pytest.raises(ProcessingFailed) as raised:
+        world.call(double, schema="json", on_error="raise", retries=0)
+    declared = re.search(r"schema=(pa\.schema\(.*?\}\))", str(raised.value))[1]
+    world.call(double, schema=eval(declared, {"pa": pa}))
+    assert doubled(world) == list(range(0, 60, 2))
