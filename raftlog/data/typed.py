@@ -41,7 +41,7 @@ from raftlog.schemas.json_schema import JsonSchema
 from raftlog.schemas.keys import Keys
 from raftlog.schemas.partial_rows import Loss
 from raftlog.schemas.shapes import Objects, Seen
-from raftlog.schemas.siblings import alias_of
+from raftlog.schemas.siblings import alias_of, base_of, field_paths
 from raftlog.schemas.table_rules import TableRules
 from raftlog.schemas.value_schema import ValueSchema, decode_nullable, spread, take_rows
 
@@ -235,7 +235,11 @@ class TypedValues:
             types |= {name: kind for name, kind in stored.items() if name not in shapes}
         else:
             mixed = {name: disambiguating_type(shapes[name], types[name]) for name in types.keys() & shapes}
-            types = {name: kind for name, kind in mixed.items() if kind is not None}
+            # A stream's earlier batches may have given a field a narrower type than the table has.
+            outgrown = _fields_with_new_siblings(self.schema.kind, pa.struct(stored)) & types.keys()
+            types = {name: types[name] for name in outgrown} | {
+                name: kind for name, kind in mixed.items() if kind is not None
+            }
             rules = replace(rules, omits_empty_siblings=False)  # The transformation sees every column.
 
         objects = _with_names_kept(self.seen["value"], types, survey)
@@ -350,6 +354,12 @@ def _without(table: pa.Table, rows: Collection[int]) -> pa.Table:
     if not rows or not table.num_columns:
         return table
     return table.take(pa.array(np.delete(np.arange(len(table)), [*rows])))
+
+
+def _fields_with_new_siblings(read: pa.StructType, table: pa.StructType) -> set[str]:
+    """Return the top-level fields that have or contain a sibling which the table lacks."""
+    new = set(field_paths(read)).difference(field_paths(table))
+    return {base_of(path[0]) or path[0] for path in new if base_of(path[-1]) is not None}
 
 
 def _with_names_kept(seen: Objects, types: dict[str, pa.DataType], survey: Callable[[Seen], Seen]) -> Objects:

@@ -85,6 +85,15 @@ def test_a_table_that_has_a_sibling_keeps_using_it(feed: Feed, through: str) -> 
         feed.run(through=THROUGH[through])
 
 
+@pytest.mark.quick_cases("transformed-parquet")
+@kinds("delta", "parquet")
+@pytest.mark.parametrize("through", ["directly", "transformed"])
+def test_a_declared_column_takes_fractions_while_the_stream_keeps_running(feed: Feed, through: str) -> None:
+    for price in (10, 10.5):
+        feed.step({"price": price}, through=THROUGH[through], create=pa.schema({"price": pa.float64()}))
+    assert feed.lake.rows("price") == [(10.0,), (10.5,)]
+
+
 @kinds("parquet")
 def test_values_that_fit_and_fields_that_are_named_like_siblings_are_written(feed: Feed) -> None:
     send(feed, {"id": 1, "price": 1.5, "status": 1})

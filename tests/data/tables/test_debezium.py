@@ -44,7 +44,7 @@ def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
         event("u", id="b'", **same, likes=2),
         event("u", id="c", **same, likes=1),
         event("d", id="c"),
-        event("u", id="d", story=PLACEHOLDER, tags=[2], likes=1),
+        event("u", id="d", story=PLACEHOLDER, tags=[2], words=[], likes=1),
         through=through,
         **CHANGES,
     )
@@ -53,7 +53,7 @@ def test_placeholder_keeps_the_previous_value(feed: Feed, through: Any) -> None:
         ("b'", "new", [1], 2),
         ("d", "d", [2], 1),
     ]
-    assert feed.lake.rows("id", "words") == [("a", ["a"]), ("b'", ["new"]), ("d", None)]
+    assert feed.lake.rows("id", "words") == [("a", ["a"]), ("b'", ["new"]), ("d", [])]
 
 
 @pytest.mark.slow

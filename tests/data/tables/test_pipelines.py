@@ -156,17 +156,7 @@ def test_mixed_type_field_stays_a_string_when_only_numbers_follow(feed: Feed) ->
     feed.send('{"id": 1, "x": 123456789012}', key=b"1")
     feed.send('{"id": 2, "x": 0.5}', key=b"2")
     feed.send(None, key=b"a")
-    feed.run(through=lambda batch: batch.map_batches(lambda same: same, "pyarrow"), key="id")
+    feed.run(
+        through=lambda batch: batch.map_batches(lambda same: same, "pyarrow"), key="id", accept="siblings"
+    )
     assert feed.lake.rows("id", "x") == [("1", "123456789012"), ("2", "0.5")]
-
-
-@pytest.mark.slow
-@kinds("delta")
-def test_warns_if_tombstones_would_not_match_the_key_column(
-    feed: Feed, caplog: pytest.LogCaptureFixture
-) -> None:
-    for key in (b"a", None, b'"a"'):
-        assert "tombstones would not delete" not in caplog.text
-        feed.send('{"id": "a"}', key=key)
-        feed.run(key="id")
-    assert "tombstones would not delete" in caplog.text

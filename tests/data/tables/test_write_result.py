@@ -64,7 +64,7 @@ def test_sibling_column_that_a_transformation_drops_is_reported(feed: Feed) -> N
     def only_zip(batch: LocalDataset) -> LocalDataset:
         return batch.map_batches(lambda rows: rows.select(["zip"]), "pyarrow")
 
-    assert feed.step({"zip": 1, "other": 1}, through=only_zip) == WriteResult()
+    assert feed.step({"zip": 1, "other": "a"}, through=only_zip) == WriteResult()
     result = feed.step({"zip": "LS1", "other": "a"}, through=only_zip, accept="siblings")
     assert result.dropped_siblings == {"zip__text"}
 
