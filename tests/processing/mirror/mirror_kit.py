@@ -1,6 +1,9 @@
 """A simulated cluster whose topic "in" mirrors a Kafka topic in memory."""
 
+from unittest.mock import patch
+
 from raftlog.client.admin import health
+from raftlog.client.consumer import iteration
 from raftlog.errors import RaftlogError
 from simulator.environment.outside_kafka import SETTINGS, OutsideKafka
 from tests.processing.stateful_stage.state_kit import StateWorld
@@ -48,8 +51,11 @@ class MirrorWorld(StateWorld):
         return [[record[4] for record in each.records] for each in self.kafka.partitions]
 
     def copies(self):
+        """Return what has been copied so far. An ordinary read would wait for the whole first copy."""
+        with patch.object(iteration, "wait_for_mirrors", autospec=True):
+            records = self.records("in")
         found = [[] for _ in self.kafka.partitions]
-        for record in self.records("in"):
+        for record in records:
             found[record.partition].append(record.value)
         return found
 
