@@ -168,7 +168,7 @@ def test_source_table_may_have_more_columns_than_a_map_has_names(feed: Feed, is_
 @kinds("delta")
 def test_transformation_of_events_gets_no_extra_columns(feed: Feed) -> None:
     def check(events: pa.Table) -> pa.Table:
-        assert events.column_names == ["op", "before", "after", "_error", "_value"]
+        assert events.column_names == ["op", "before", "after"]
         return events
 
     feed.step(event("c", id=1), through=lambda batch: batch.map_batches(check, "pyarrow"), **CHANGES)
