@@ -190,10 +190,18 @@ def test_values_pass_through_a_cluster_as_columns(batch_format, schema_kind):
     schema, values, expected = random_case(1000 + FORMATS.index(batch_format), schema_kind)
     with ColumnWorld() as world:
         world.send(list(map(encode_value, values)))
-        world.call(lambda batch: batch, batch_format=batch_format, schema=schema, batch_size=4)
+        world.call(
+            lambda batch: batch,
+            batch_format=batch_format,
+            schema=schema,
+            batch_size=4,
+            dead_letter_on=InvalidRecord,
+        )
         written = world.results()
-        dead = [int(each.key) for each in world.records(DEAD)] if len(written) < len(values) else []
-    assert len(dead) <= (2 if schema_kind == "json" else 0)
+        letters = world.records(DEAD) if len(written) < len(values) else []
+    # Only a record with a field of several types may fail, and only if the columns are inferred.
+    assert all(b"declare the types" in dict(letter.headers)["dead.error"] for letter in letters)
+    dead = [int(letter.key) for letter in letters]
     assert {at: comparable(row) for at, row in written.items()} == {
         at: comparable(each) for at, each in enumerate(expected) if at not in dead
     }
