@@ -263,7 +263,7 @@ class RestoreCheck:
                 f"cannot tell where {self._table} continues in the restored topic {min(former).topic!r}, "
                 f"because its offsets are from before the restore: {error.message}",
                 hint="choose another snapshot of the table, drop the table to load it again, or write with a "
-                "new group, whose position you choose with "
+                "new group and accept='late-start'. Choose that group's position with "
                 f"{shell_command('raftlog groups reset --create', cluster=self._log.name)}",
             ) from error
 

@@ -632,8 +632,8 @@ class _Write:
             raise ConfigError(
                 f"cannot start writing to {self._target}: it would lack up to {passed} earlier records, "
                 f"which group {self._group!r} has passed",
-                hint="to include them, write to this table with a new group. If it needs only later records, "
-                "as with one table for each day, pass accept='late-start'",
+                hint="if the table already has them, or needs only later records, as with one table for each "
+                "day, pass accept='late-start'. Otherwise write to it with a new group",
             )
 
     def _log_starts(self, partitions: Iterable[TopicPartition]) -> Mapping[TopicPartition, int]:

@@ -149,10 +149,11 @@ def test_a_reset_table_whose_offsets_cannot_be_translated_stops_with_advice_that
     renumber(feed)
     feed.log.expire_points("now")
     for _ in range(2):
-        with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*new group"):
+        with pytest.raises(StaleOffsets, match=r"has expired(.|\n)*new group and accept="):
             feed.run()
     feed.group = "successor"
-    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 4})
+    feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 4}, create=True)
+    feed.run(accept="late-start")
     assert load(feed) == list(range(8))
 
 

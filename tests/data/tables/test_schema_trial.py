@@ -94,7 +94,7 @@ def test_both_ways_that_the_error_names_get_past_records_that_really_are_bad(fee
     if way == "reset":
         feed.log.reset_offsets(feed.group, feed.name, "latest", create=True)
     send(feed, 1)
-    load(feed, on_error="dead-letters", max_rows=100)
+    load(feed, on_error="dead-letters", max_rows=100, accept="late-start" if way == "reset" else ())
     assert (prices(feed), len(letters)) == ([1.5], 0 if way == "reset" else 300)
 
 
