@@ -189,7 +189,12 @@ def test_reading_for_a_table_on_ray(log, topic, monkeypatch, caplog) -> None:
 
     log.create_topic("copy")
     readings = raftlog.read_topic(
-        topic, schema="json", record_columns=["key", "tombstone", "headers"], key_schema="json", log=log
+        topic,
+        schema="json",
+        record_columns=["key", "tombstone", "headers"],
+        key_schema="json",
+        on_error="column",
+        log=log,
     )
     same = readings.map_batches(lambda columns: columns)
     origin = prepare_for_table(same, table, NO_TABLE)
