@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 from ray.exceptions import RayError
 from ray.experimental import internal_kv
 
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.errors import Busy
-
-if TYPE_CHECKING:
-    from raftlog.actors.broker_processes import ClusterSpec
 
 _NAMESPACE: Final = b"raftlog"
 
@@ -55,8 +53,6 @@ def find(name: str) -> ClusterSpec | None:
         stored = internal_kv._internal_kv_get(_key(name), namespace=_NAMESPACE)
     if not stored:
         return None
-
-    from raftlog.actors.broker_processes import ClusterSpec  # imports the broker, which clients do not need
 
     return msgspec.json.decode(stored, type=ClusterSpec)
 

@@ -26,24 +26,12 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors import awaited_clusters
-from raftlog.actors.broker import (
-    BrokerInfo,
-    BrokerLaunch,
-    NodeProbe,
-    probe_node,
-    remove_data,
-    running_brokers,
-)
+from raftlog.actors.broker import BrokerInfo, BrokerLaunch, running_brokers
 from raftlog.actors.broker_nodes import BrokerNodes
-from raftlog.actors.broker_processes import (
-    CALL_TIMEOUT_S,
-    PING_TIMEOUT_S,
-    ClusterSpec,
-    RayBrokerProcesses,
-    cancel,
-)
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S, PING_TIMEOUT_S, RayBrokerProcesses, cancel
 from raftlog.actors.cluster_archive import ClusterArchive, now_ms
 from raftlog.actors.cluster_plan import ClusterPlan, MajorityLost, data_not_arrived, plan_cluster
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.data_dirs import (
     Known,
     check_explicit_data_dir,
@@ -58,6 +46,7 @@ from raftlog.actors.label_selectors import format_selector
 from raftlog.actors.late_disks import RestoreSite
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
+from raftlog.actors.node_folders import NodeProbe, probe_node, remove_data
 from raftlog.actors.node_inventory import RayNode, alive_nodes
 from raftlog.actors.options import Actor, metadata_name, probe_options
 from raftlog.actors.origin import Origin

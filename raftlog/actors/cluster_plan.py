@@ -9,10 +9,10 @@ from collections.abc import Collection, Iterable, Mapping
 from math import ceil
 from typing import NamedTuple
 
-from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.data_dirs import restore_command
 from raftlog.actors.label_selectors import format_selector
+from raftlog.actors.node_folders import NodeProbe
 from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.volatile_storage import Storage
 from raftlog.broker.bootstrap.founding import (

@@ -15,6 +15,7 @@ from typing import Any, Final
 import ray
 from ray.exceptions import ActorUnavailableError, GetTimeoutError, RayActorError, RayTaskError
 
+from raftlog.actors.broker import find_broker
 from raftlog.actors.delegate import runs_version_1, version_1_error
 from raftlog.actors.options import NAMESPACE, Actor, metadata_name
 from raftlog.actors.ray_connection import attach_ray, last_line
@@ -99,8 +100,6 @@ def broker_actor(name: str, broker_id: int) -> Actor:
     Raises:
         NotRunning: The broker is not running.
     """
-    from raftlog.actors.broker import find_broker
-
     actor = find_broker(name, broker_id)
     if actor is None:
         raise for_cluster(NotRunning(f"broker {broker_id} of cluster {name!r} is not running"), name)

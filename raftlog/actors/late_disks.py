@@ -14,8 +14,8 @@ from pathlib import Path
 import ray
 from ray.exceptions import RayError
 
-from raftlog.actors.broker import NodeProbe, broker_folder
 from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.node_folders import NodeProbe, broker_folder
 from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.errors import DataDirError, RaftlogError

@@ -15,7 +15,7 @@ from raftlog.errors import RaftlogError
 from raftlog.version import software_version
 
 if TYPE_CHECKING:
-    from raftlog.actors.broker_processes import ClusterSpec
+    from raftlog.actors.cluster_spec import ClusterSpec
 
 
 class MetadataHost(Delegate):

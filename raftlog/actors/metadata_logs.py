@@ -8,7 +8,7 @@ from typing import Final
 
 import ray
 
-from raftlog.actors.broker import broker_folder
+from raftlog.actors.node_folders import broker_folder
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.storage.real_disk import RealDisk
 

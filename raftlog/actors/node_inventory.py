@@ -15,15 +15,10 @@ import msgspec
 import ray
 from ray.exceptions import RayError
 
-from raftlog.actors.broker import (
-    NodeProbe,
-    probe_here,
-    probe_node,
-    set_aside,
-)
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.metadata_logs import read_logs, read_logs_here
 from raftlog.actors.node_drain import draining_nodes, is_stopping
+from raftlog.actors.node_folders import NodeProbe, probe_here, probe_node, set_aside
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.actors.worker_groups import WorkerGroups
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog

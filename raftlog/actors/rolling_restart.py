@@ -20,7 +20,8 @@ from ray.exceptions import RayError
 
 from raftlog.actors import discovery, launch
 from raftlog.actors.broker import BrokerInfo
-from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.data_dirs import resolve_data_dir
 from raftlog.actors.label_selectors import excluded_node_ids
 from raftlog.actors.node_settings import differing_settings, why_overridden

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftlog.errors import RaftlogError
 
 if TYPE_CHECKING:
-    from raftlog.actors.broker_processes import ClusterSpec
+    from raftlog.actors.cluster_spec import ClusterSpec
 
 
 class FailedAttempt(enum.Enum):

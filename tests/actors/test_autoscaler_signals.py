@@ -10,7 +10,8 @@ import pytest
 import requests
 
 from raftlog.actors import broker_processes, node_drain, node_inventory, worker_groups
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
+from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.sizing import WorkerGroup
 from raftlog.errors import Busy

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 import ray
 
-from raftlog.actors import broker, cluster_host, node_inventory
-from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors import cluster_host, node_folders, node_inventory
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.broker.bootstrap import joining
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.broker.bootstrap.joining import JoiningPlan
@@ -42,14 +42,14 @@ def folders(tmp_path: Path) -> Path:
 
 def test_a_renamed_broker_folder_is_ignored(folders: Path) -> None:
     (folders / "broker-1").rename(folders / "broker-1.old")
-    identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))
+    identities, damaged = asyncio.run(node_folders._identities(sorted(folders.glob("broker-*"))))
     assert (identities.keys(), damaged) == ({0}, {})
 
 
 def test_a_damaged_identity_file_does_not_hide_other_brokers(folders: Path) -> None:
     path = folders / "broker-1" / "IDENTITY"
     path.write_bytes(path.read_bytes()[:-3] + b"xxx")
-    identities, damaged = asyncio.run(broker._identities(sorted(folders.glob("broker-*"))))
+    identities, damaged = asyncio.run(node_folders._identities(sorted(folders.glob("broker-*"))))
     assert (identities.keys(), list(damaged)) == ({0}, [str(folders / "broker-1")])
 
 
@@ -61,7 +61,7 @@ def test_brokers_join_in_one_directory_one_after_another(
     """
     plan = JoiningPlan("id", "c", b"s" * 32, ())
     ids: dict[bytes, int] = {}
-    join: Any = broker.join_cluster
+    join: Any = node_folders.join_cluster
     waits = [True]
 
     async def ask(runtime: object, plan: JoiningPlan, request: JoinRequest, timeout: float) -> JoinResponse:

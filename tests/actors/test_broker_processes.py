@@ -14,9 +14,10 @@ import pytest
 import ray
 from ray.exceptions import RayError, RayTaskError
 
-from raftlog.actors import broker, broker_processes, cluster_host, node_inventory
-from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import CALL_TIMEOUT_S, ClusterSpec, RayBrokerProcesses
+from raftlog.actors import broker, broker_processes, cluster_host, node_folders, node_inventory
+from raftlog.actors.broker_processes import CALL_TIMEOUT_S, RayBrokerProcesses
+from raftlog.actors.cluster_spec import ClusterSpec
+from raftlog.actors.node_folders import NodeProbe
 from raftlog.actors.node_inventory import RayNode
 from raftlog.controller.controller import Controller
 from raftlog.controller.reconcile import StartBroker
@@ -205,7 +206,7 @@ def test_a_node_whose_data_cannot_be_read_says_why(
         def remote(self, *where: str) -> asyncio.Future[NodeProbe]:
             async def carry_out() -> NodeProbe:
                 try:
-                    return await asyncio.to_thread(broker.probe_here, *where)
+                    return await asyncio.to_thread(node_folders.probe_here, *where)
                 except RaftlogError as error:
                     raise RayTaskError("probe", "", error).as_instanceof_cause() from None
 
@@ -233,7 +234,7 @@ def test_a_node_whose_disk_fails_for_a_moment_does_not_look_empty(tmp_path, monk
     (tmp_path / "broker-0").mkdir()
     (tmp_path / "broker-0" / "IDENTITY").write_bytes(b"not read")
     monkeypatch.setattr(os, "pread", fail)
-    assert "the disk cannot read byte 0" in broker.probe_here(str(tmp_path), "c").unsafe
+    assert "the disk cannot read byte 0" in node_folders.probe_here(str(tmp_path), "c").unsafe
 
 
 def test_a_start_on_a_thousand_nodes_chooses_thirty_although_one_dies_and_reports_it(monkeypatch, tmp_path):

@@ -16,8 +16,8 @@ import pytest
 import ray
 
 import raftlog
-from raftlog.actors import broker
-from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors import broker, hosted_broker
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.broker.bootstrap.founding import FoundingPlan
 from raftlog.errors import ConfigError
 from tests.kafka.kafka_kit import Client
@@ -37,8 +37,8 @@ def taken() -> Iterator[int]:
 def launch(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     """Return a function that builds the actor arguments for the only broker of a cluster."""
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
-    monkeypatch.setattr(broker, "log_to_file", lambda *_: None)
-    monkeypatch.setattr(broker, "enter_own_session", lambda: None)
+    monkeypatch.setattr(hosted_broker, "log_to_file", lambda *_: None)
+    monkeypatch.setattr(hosted_broker, "enter_own_session", lambda: None)
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
     plan = FoundingPlan.new("c", [0])
 
@@ -51,7 +51,7 @@ def launch(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
 async def serve(launch: broker.BrokerLaunch) -> tuple[str, int]:
     """Start a broker, and return the (host, port) that it advertises to a Kafka client."""
-    host = broker.HostedBroker(launch)
+    host = hosted_broker.HostedBroker(launch)
     await host.found()
     await host.start()
     try:
@@ -77,7 +77,7 @@ def test_a_broker_serves_kafka_clients_at_any_port_if_its_own_is_taken(launch: A
 
 def test_a_broker_that_cannot_bind_its_address_does_not_run(launch: Any) -> None:
     async def start_twice() -> None:
-        host = broker.HostedBroker(launch(kafka_port=0, kafka_host="203.0.113.7"))
+        host = hosted_broker.HostedBroker(launch(kafka_port=0, kafka_host="203.0.113.7"))
         await host.found()
         for _ in range(2):
             with pytest.raises(ConfigError, match="cannot listen for Kafka clients on 203"):
@@ -103,7 +103,7 @@ def test_kafka_clients_are_listed_when_a_cluster_is_in_use(launch: Any) -> None:
     """`raftlog shutdown` must not stop a cluster while Kafka clients are consuming, but ignores idle ones."""
 
     async def connect() -> list[str]:
-        host = broker.HostedBroker(launch(kafka_port=0))
+        host = hosted_broker.HostedBroker(launch(kafka_port=0))
         await host.found()
         await host.start()
         assert host._broker is not None

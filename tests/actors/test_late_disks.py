@@ -15,12 +15,13 @@ from ray.exceptions import ActorDiedError
 from raftlog.actors import (
     autostart,
     awaited_clusters,
-    broker,
     cluster_host,
     late_disks,
+    node_folders,
     node_inventory,
 )
-from raftlog.actors.broker_processes import ClusterSpec, RayBrokerProcesses
+from raftlog.actors.broker_processes import RayBrokerProcesses
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.node_inventory import RayNode
 from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
@@ -63,7 +64,7 @@ class Site:
             await self._happen("found")
 
         async def set_aside(_, node_ids, cluster_id):
-            rename = broker.set_aside._function
+            rename = node_folders.set_aside._function
             return {each: await asyncio.to_thread(rename, str(root / each), cluster_id) for each in node_ids}
 
         async def on_nodes(calls):
@@ -91,7 +92,9 @@ class Site:
             await self.during.pop(step)()
 
     async def _probe(self, node_id):
-        return broker.NodeProbe(node_id, "", *await broker._identities(list((self.root / node_id).glob("*"))))
+        return node_folders.NodeProbe(
+            node_id, "", *await node_folders._identities(list((self.root / node_id).glob("*")))
+        )
 
     async def add_disk(self, node_id, broker_id, plan=OLD, **options):
         self.nodes[node_id] = RayNode(node_id, "192.0.2.1", "")

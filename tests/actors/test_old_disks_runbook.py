@@ -15,8 +15,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raftlog import Log
-from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_archive import ClusterArchive
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.metadata_logs import read_logs_here
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket

@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.actors import discovery, launch, rolling_restart
 from raftlog.actors.broker import BrokerInfo
-from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.rolling_restart import RollingRestart, restarted_spec
 from raftlog.actors.start_error import StartError
 from raftlog.actors.start_status import StartStatus

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from raftlog import aio
-from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_plan import MajorityLost, plan_cluster
+from raftlog.actors.cluster_spec import ClusterSpec
+from raftlog.actors.node_folders import NodeProbe
 from raftlog.actors.node_inventory import RayNode
 from raftlog.broker.bootstrap.forced_recovery import examine
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log

@@ -11,10 +11,10 @@ import msgspec
 import pytest
 
 from raftlog.actors import launch, start_directory, volatile_storage
-from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_plan import plan_cluster
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.data_dirs import Known, KnownDataDir, State, check_explicit_data_dir, check_location
+from raftlog.actors.node_folders import NodeProbe
 from raftlog.actors.node_inventory import RayNode
 from raftlog.actors.origin import Origin
 from raftlog.actors.start_directory import choose_directory

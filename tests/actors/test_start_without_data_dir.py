@@ -24,7 +24,14 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     directory, but do not serve.
     """
     pytest.importorskip("ray")
-    from raftlog.actors import broker, broker_processes, cluster_host, data_dirs, node_inventory
+    from raftlog.actors import (
+        broker,
+        broker_processes,
+        cluster_host,
+        data_dirs,
+        node_folders,
+        node_inventory,
+    )
     from raftlog.broker.bootstrap.founding import found
 
     monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path / "state"))
@@ -32,7 +39,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     monkeypatch.setattr(broker.ray, "get_runtime_context", lambda: SimpleNamespace(get_node_id=lambda: "n"))
 
     async def probe(self: Any, node_ids: Iterable[str]) -> list[Any]:
-        ask: Any = broker.probe_node
+        ask: Any = node_folders.probe_node
         return [await asyncio.to_thread(ask._function, self.spec.data_dir, self.spec.name) for _ in node_ids]
 
     monkeypatch.setattr(node_inventory.NodeInventory, "probe", probe)
@@ -44,7 +51,7 @@ def metadata(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         nodes = {"n": node_inventory.RayNode("n", "192.0.2.1", "")}
         plan, where, *_ = await host._plan(nodes, await host._probe_data_dirs(nodes))
         for broker_id in where:
-            disk = RealDisk(broker.broker_folder(host._processes.spec.data_dir, broker_id))
+            disk = RealDisk(node_folders.broker_folder(host._processes.spec.data_dir, broker_id))
             try:
                 await found(disk, plan, broker_id)
             finally:

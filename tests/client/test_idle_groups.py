@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors.broker_processes import ClusterSpec
+from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.client.admin.health.rules import judge
 from raftlog.config import DAY_MS, BrokerConfig
 from raftlog.errors import UnknownGroup

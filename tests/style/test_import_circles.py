@@ -9,9 +9,12 @@ import grimp
 import pytest
 from grimp import ImportGraph
 
-ACTOR_ONLY_IMPORT = {"importer": "raftlog.actors.metadata", "imported": "raftlog.actors.cluster_host"}
-"""An import that crosses into another process. Clients import the metadata actor's class in order to call it,
-but only the actor's own process imports the implementation, which is itself a client of the cluster.
+ACTOR_ONLY_IMPORTS = (
+    ("raftlog.actors.metadata", "raftlog.actors.cluster_host"),
+    ("raftlog.actors.broker", "raftlog.actors.hosted_broker"),
+)
+"""The imports that cross into another process. Clients import an actor's class in order to call it, but only
+the actor's own process imports the implementation.
 """
 IMPORTS_BY_NAME = (
     ("actors.deployment_supervisor", "actors.deployment_host"),
@@ -58,6 +61,11 @@ def graph_with_types() -> ImportGraph:
     return graph
 
 
+def remove_actor_only_imports(graph: ImportGraph) -> None:
+    for importer, imported in ACTOR_ONLY_IMPORTS:
+        graph.remove_import(importer=importer, imported=imported)
+
+
 def test_import_cycles_are_detected() -> None:
     graph = ImportGraph()
     for importer, imported in (("a", "b"), ("b", "c"), ("c", "b"), ("c", "d")):
@@ -69,13 +77,13 @@ def test_import_cycles_are_detected() -> None:
 def test_there_are_no_import_cycles(package: str) -> None:
     graph = grimp.build_graph(package, exclude_type_checking_imports=True, cache_dir=None)
     if package == "raftlog":
-        graph.remove_import(**ACTOR_ONLY_IMPORT)
+        remove_actor_only_imports(graph)
     assert circles(graph) == []
 
 
 def test_imports_for_types_close_only_the_known_cycles() -> None:
     graph = graph_with_types()
-    graph.remove_import(**ACTOR_ONLY_IMPORT)
+    remove_actor_only_imports(graph)
     for importer, imported in KNOWN_CYCLES:
         assert graph.chain_exists(importer=f"raftlog.{imported}", imported=f"raftlog.{importer}")
         graph.remove_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")
@@ -88,6 +96,6 @@ def test_cycles_stay_small_when_every_kind_of_import_counts() -> None:
         graph.add_import(importer=f"raftlog.{importer}", imported=f"raftlog.{imported}")
     # The other tests show that every cycle contains one of these imports.
     starts = [f"raftlog.{importer}" for importer, _ in (*KNOWN_CYCLES, *IMPORTS_BY_NAME)]
-    for module in (*starts, ACTOR_ONLY_IMPORT["importer"]):
+    for module in (*starts, *(importer for importer, _ in ACTOR_ONLY_IMPORTS)):
         cycle = {module} | (graph.find_upstream_modules(module) & graph.find_downstream_modules(module))
         assert 1 < len(cycle) <= CYCLE_MODULES_MAX, sorted(cycle)

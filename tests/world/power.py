@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import asyncio
 
-from raftlog.actors.broker import NodeProbe
-from raftlog.actors.broker_processes import ClusterSpec
 from raftlog.actors.cluster_archive import now_ms
 from raftlog.actors.cluster_plan import plan_cluster
+from raftlog.actors.cluster_spec import ClusterSpec
+from raftlog.actors.node_folders import NodeProbe
 from raftlog.actors.node_inventory import RayNode
 from raftlog.archive.ownership import record_archive_move
 from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim

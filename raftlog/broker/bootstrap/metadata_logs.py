@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
-from raftlog.broker.metadata.metadata_replica import metadata_spec
+from raftlog.broker.metadata.metadata_spec import metadata_spec
 from raftlog.broker.replication.timelines import lacks_timeline_start
 from raftlog.errors import DataDirError, IncompatibleVersion, RaftlogError
 from raftlog.raft.confstack import ConfStack

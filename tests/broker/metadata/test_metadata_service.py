@@ -9,8 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from raftlog.broker.metadata.metadata_replica import MetadataReplica, metadata_spec
+from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.metadata.metadata_service import PRODUCER_ID_BLOCK
+from raftlog.broker.metadata.metadata_spec import metadata_spec
 from raftlog.broker.metadata.voters import METADATA_VOTERS_MAX
 from raftlog.broker.requests.status import broker_rows
 from raftlog.errors import (

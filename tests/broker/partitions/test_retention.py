@@ -7,7 +7,8 @@ from __future__ import annotations
 import pytest
 
 from raftlog.broker.metadata import metadata_replica as metadata_module
-from raftlog.broker.metadata.metadata_replica import MetadataReplica, metadata_spec
+from raftlog.broker.metadata.metadata_replica import MetadataReplica
+from raftlog.broker.metadata.metadata_spec import metadata_spec
 from raftlog.broker.partitions import partition_replica as partition_module
 from raftlog.broker.partitions.retention import Retention, last_index_below
 from raftlog.client.admin.topics import Admin

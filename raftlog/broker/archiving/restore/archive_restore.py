@@ -29,7 +29,7 @@ from raftlog.broker.bootstrap.new_timeline import (
     timeline_first_entries,
     timeline_first_term,
 )
-from raftlog.broker.metadata.metadata_replica import metadata_spec
+from raftlog.broker.metadata.metadata_spec import metadata_spec
 from raftlog.broker.partitions.replica_spec import replica_spec
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
