@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.data.restoring import check_digits, restored, type_at
+from raftlog.data.restoring import check_digits, restored, type_at, with_former_integers
 from raftlog.data.typed import plain_column
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
@@ -106,6 +106,8 @@ class CellEncoder:
             read = pa.schema({self.name: input_type})
             rows = restored(pa.table({self.name: array}), read)
             check_digits(rows, read, {})
+            if self.may_hide_integers:
+                rows = with_former_integers(rows, read)
             array = rows.column(0).combine_chunks()
         try:
             texts = raw_texts(array, field_of(pa.field(self.name, array.type)))

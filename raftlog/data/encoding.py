@@ -18,6 +18,7 @@ import pyarrow.compute as pc
 
 from raftlog.api.extension import RECORD_OVERHEAD, too_large
 from raftlog.data.naming import RESERVED, TOMBSTONE_COLUMN, VALUE, Naming, column_for
+from raftlog.data.restoring import with_former_integers
 from raftlog.data.row_search import invalid_rows
 from raftlog.data.typed import PLACE_COLUMN, RecordPlace, keys_of, values_of
 from raftlog.errors import ConfigError, InvalidRecord, UnknownPartition
@@ -216,12 +217,20 @@ def _prepare_fields(
         # the types to which columns will be cast. Without a schema there are none, and None means that the
         # schema determines them all.
         table = origin.restore(table, {} if layout.schema is None else None)
+        table = _with_integers(table, origin)
         if origin.naming is not None and layout.schema is None:
             # This call drops those columns. A field may then get one of their names back, and
             # must not be left out, so the list is reset.
             table = _with_field_names(table, origin.naming, non_field_columns)
             non_field_columns = [TOMBSTONE_COLUMN]
     return table, non_field_columns
+
+
+def _with_integers(table: pa.Table, origin: Origin | None) -> pa.Table:
+    """Return the rows with the integers that NumPy may have turned into doubles."""
+    if origin is None or origin.schema is None or not (origin.through_numpy or origin.is_materialized):
+        return table
+    return with_former_integers(table, origin.schema)
 
 
 def _with_field_names(table: pa.Table, naming: Naming, others: Sequence[str | None]) -> pa.Table:
@@ -274,7 +283,7 @@ def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
     if layout.origin is not None:
         column = layout.origin.restore(table.select([name]), {} if keys == "json" else None).column(0)
         table = table.set_column(table.column_names.index(name), name, column)
-    return keys_of(table, name, keys)
+    return keys_of(_with_integers(table, layout.origin), name, keys)
 
 
 def _column(table: pa.Table, name: str, what: str) -> pa.ChunkedArray:

@@ -64,6 +64,28 @@ def restored(rows: pa.Table, read: pa.Schema) -> pa.Table:
     return rows
 
 
+def with_former_integers(rows: pa.Table, read: pa.Schema) -> pa.Table:
+    """Cast whole doubles back to the integers that they were in ``read``, so that JSON has 3 and not 3.0.
+
+    :func:`restored` does that only beside a null, which a filter may have removed.
+    """
+    for number, field in enumerate(rows.schema):
+        if field.name in read.names and _has_floats(field.type):
+            column = _map_leaves(
+                rows.column(number).combine_chunks(), read.field(field.name).type, _as_before
+            )
+            rows = rows.set_column(number, field.name, column)
+    return rows
+
+
+def _as_before(array: pa.Array, before: pa.DataType) -> pa.Array:
+    is_former_integer = pa.types.is_integer(before) and pa.types.is_float64(array.type)
+    if is_former_integer and (pc.max(pc.abs(array)).as_py() or 0) < EXACT_MAX:
+        with suppress(pa.ArrowInvalid):  # The cast fails if the user's function has produced fractions.
+            return array.cast(before)
+    return array
+
+
 def has_integers_with_nulls(column: Column) -> bool:
     """Return whether NumPy would hold some of a column's integers, at any depth, as doubles."""
     return next(_integers_with_nulls(column), None) is not None

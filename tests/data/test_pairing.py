@@ -139,6 +139,11 @@ def test_a_computed_integer_stays_an_integer_beside_a_null():
     assert found == [['{"y":6}'], ['{"y":null}']]
 
 
+def test_an_integer_stays_an_integer_after_its_nulls_are_filtered_out():
+    found = written([{"n": 3}, {"n": None}], lambda batch: take(batch | {"n": batch["n"] * 2}, [0]))
+    assert found == [['{"n":6}'], []]
+
+
 def test_the_source_of_an_untouched_field_does_not_bring_back_what_the_schema_has_removed():
     class Position(BaseModel):
         latitude: float
