@@ -151,13 +151,16 @@ def test_a_consumer_gets_each_deleted_record_once(run, cluster, later, added_par
     write(log, range(10, 10 + later))
     with pytest.raises(OffsetOutOfRange) as caught:
         read(log, "in", group="strict", auto_offset_reset="none")
-    recover(run, caught.value.hint)
+    recover(run, caught.value.hint.partition("if the cluster has an archive")[2])
     assert read(log, "in", group="g") == [*range(4, 10 + later)]
 
 
 def test_a_processor_that_has_skipped_records_gets_them_after_the_advice_of_health(run, cluster, caplog):
     def process():
-        cluster.log.process("in", "out", "copy", lambda record: record.value, until="end").wait()
+        skips = {"auto_offset_reset": "earliest"}
+        cluster.log.process(
+            "in", "out", "copy", lambda record: record.value, until="end", consumer=skips
+        ).wait()
 
     def skipped():
         problems = json.loads(run("health", "--json").stdout)["problems"]
