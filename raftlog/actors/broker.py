@@ -12,7 +12,7 @@ import msgspec
 import ray
 
 from raftlog.actors.delegate import Delegate, runs_version_1, version_1_error
-from raftlog.actors.options import BROKER_VARIABLES, NAMESPACE, Actor, broker_name, probe_options
+from raftlog.actors.options import NAMESPACE, Actor, broker_name
 
 if TYPE_CHECKING:
     from raftlog.broker.bootstrap.founding import FoundingPlan
@@ -67,26 +67,6 @@ class BrokerHost(Delegate):
 
 
 BrokerActor: Any = ray.remote(BrokerHost)
-
-
-def _load_broker() -> None:
-    import raftlog.actors.hosted_broker  # noqa: F401
-
-
-def load_brokers_ahead(cluster: str, count: int) -> None:
-    """If Ray has a single node, begin to load the processes of this many brokers there.
-
-    Ray gives an actor an idle process that has the same environment. The brokers' processes therefore load
-    at the same time as that of the metadata actor. With several nodes, the brokers' places are not known yet.
-    """
-    node_ids = [node["NodeID"] for node in ray.nodes() if node["Alive"]]
-    if len(node_ids) == 1 and not running_brokers(cluster):
-        options = probe_options(node_ids[0]) | {
-            "max_retries": 0,
-            "runtime_env": {"env_vars": BROKER_VARIABLES},
-        }
-        for _ in range(count):
-            ray.remote(_load_broker).options(**options).remote()
 
 
 def running_brokers(cluster: str) -> list[int]:

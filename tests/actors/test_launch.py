@@ -85,7 +85,6 @@ def test_a_locked_data_dir_error_suggests_an_ephemeral_cluster(monkeypatch: pyte
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     monkeypatch.setattr(ray, "kill", killed.append)
     monkeypatch.setattr(launch, "MetadataActor", MagicMock())
-    monkeypatch.setattr(launch, "load_brokers_ahead", lambda *_: None)
     monkeypatch.setattr(launch, "find_metadata_actor", lambda _: None)
     monkeypatch.setattr(launch, "call_actor", refuse)
     with pytest.raises(DataDirLocked, match=r"process 7.*--head.*ephemeral=True \(--ephemeral\) uses"):
