@@ -59,6 +59,16 @@ class _Arrival(msgspec.Struct, gc=False):
     headers: Pairs
     size: int
 
+    def choose_queue(self) -> PartitionQueue:
+        """Choose the record's partition now, instead of leaving that to the loop. Thread-safe."""
+        where = self.where
+        queue: PartitionQueue
+        if self.partitions is not None:
+            queue = where.queue(where.partitioner.partition(self.key, self.partitions))
+        else:
+            queue = self.where = where if isinstance(where, PartitionQueue) else where.next_queue()
+        return queue
+
 
 class Accumulator:
     """The producer's buffer, which collects records into per-partition batches.

@@ -123,6 +123,23 @@ def test_by_default_a_record_after_a_pause_is_sent_at_once_and_later_ones_in_rou
     world.run(work())
 
 
+@pytest.mark.parametrize("place", [{}, {"key": b"a"}, {"key": b"b"}, {"partition": 2}], ids=str)
+def test_the_lane_of_a_ref_is_the_partition_that_gets_the_record(
+    world: SimWorld, place: dict[str, Any]
+) -> None:
+    world.cluster.create(TOPIC, 4)
+
+    async def work() -> None:
+        async with world.log() as log, log.producer(batch_bytes=1024) as producer:
+            await (await producer.send(TOPIC, b"warm up"))
+            sent = [(each := await producer.send(TOPIC, bytes(400), **place), each._lane()) for _ in range(9)]
+            for delivery, lane in sent:
+                assert (await delivery).partition == lane.view.index
+                assert delivery._lane() is lane
+
+    world.run(work())
+
+
 def test_a_full_batch_is_sent_without_lingering(world: SimWorld) -> None:
     (partition,) = world.cluster.create(TOPIC)
 
