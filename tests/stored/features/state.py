@@ -126,6 +126,7 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
 
     send_deadline(log, b"late", at_s=19, deadline_s=40)
     send_deadline(log, b"third", at_s=100, deadline_s=300)
+    run_deadlines(log, "end")  # A drain would stop at the late record.
     run_deadlines(log, "drain")
     assert values(log, "expired") == [
         b"%s was set for %d" % (key, NOON_MS + deadline_s * 1000)
