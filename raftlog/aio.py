@@ -332,6 +332,7 @@ class Log(
         batch_format: Literal["numpy", "pandas", "pyarrow"] | None = None,
         schema: Schema | None = None,
         record_columns: Sequence[str] | None = None,
+        value: str | None = None,
         **settings: Unpack[ProcessSettings],
     ) -> Processing:
         """Process records on the running event loop, like :meth:`raftlog.Log.process`.
@@ -341,7 +342,7 @@ class Log(
         """
         _check_single_worker(workers)
         stages = plan_stages(source, sink, group, fn, until=until, settings=settings)
-        stages = with_batch_format(stages, batch_format, schema, record_columns)
+        stages = with_batch_format(stages, batch_format, schema, record_columns, value)
         warn_if_actor_options(stages[-1].work)
 
         def start(stage: PlannedStage) -> Processing:

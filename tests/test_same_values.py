@@ -130,7 +130,7 @@ def through_columns(values, function, batch_format, schema, record_columns=None)
         plan = columns.inference and columns.plan(left, ([], []))
         left = left[: plan.size] if plan else left
         batch = columns.decode(left, plan, has_sink=True)
-        written = iter(columns.encode([function(batch.argument())], batch) if batch.records else ())
+        written = iter(columns.encode([function(batch.argument)], batch) if batch.records else ())
         found += [batch.left_out.get(at) or [*map(json.loads, next(written))] for at in range(len(left))]
     return found
 

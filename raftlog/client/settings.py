@@ -214,7 +214,7 @@ class ProcessSettings(TypedDict, total=False):
       it, a worker takes batches of up to 500 records, and an exactly-once worker with a backlog commits
       several of them together, which is faster. A batch then has ``2 * batch_size * threads`` records if that
       is more, and 20,000 for joins and for named aggregates. During a commit, a worker may already call the
-      function for one further batch.
+      function for one further batch, or with ``batch_format`` for as many records as it is committing.
     - batch_size = None: If set, the function receives lists of up to this many records, and returns one
       result for each. A result that is an exception counts as raised for its record.
     - threads = 1: The number of simultaneous calls in each worker, also for ``async`` functions.
@@ -229,8 +229,8 @@ class ProcessSettings(TypedDict, total=False):
       function, or a serde from ``raftlog.serde``.
     - value_serializer = None: Converts the values that the function returns to bytes. A list is then one
       value, so a function that has several outputs for a record yields them.
-    - inherit_metadata = False: Whether outputs get the timestamp and the headers of their input record,
-      unless they have their own.
+    - inherit_metadata = False: Whether outputs get the headers of their input record. They always get its
+      timestamp by default.
     - state = None: Gives each key a value and a timer, which the function receives as its second argument.
       See ``raftlog.State``.
     - event_time = None: Makes timers and windows follow the timestamps of the records. See

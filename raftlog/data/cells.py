@@ -20,9 +20,10 @@ import msgspec
 
 from raftlog.data.restoring import check_digits, restored, type_at, with_former_integers
 from raftlog.data.typed import plain_column
+from raftlog.data.vectors import is_matrix_of_numbers, json_rows, little_endian
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.arrow import np, pa
-from raftlog.schemas.fields import Field, field_of
+from raftlog.schemas.fields import Field, field_of, is_list
 from raftlog.schemas.json_writing import texts_of
 from raftlog.util import json_values
 
@@ -85,7 +86,10 @@ class CellEncoder:
             )
 
         if json_values.is_tensor(column):
-            column = _as_numpy(column)
+            column = as_numpy(column)
+        if (texts := self._encode_matrix(column)) is not None:
+            return texts
+
         has_one_numpy_type = getattr(column, "ndim", 0) == 1 and column.dtype != object
         if has_one_numpy_type:
             column = _with_time_unit_for_arrow(column)
@@ -101,8 +105,12 @@ class CellEncoder:
 
         return self._encode_cells(cells, input_type)
 
+    def _encode_matrix(self, column: Any) -> list[msgspec.Raw] | None:
+        """Return each row as JSON if the column is a matrix whose numbers need no restoring."""
+        return json_rows(column) if is_matrix_of_numbers(column) and not self.may_hide_integers else None
+
     def _encode_arrow_array(self, array: pa.Array, input_type: pa.DataType) -> list[msgspec.Raw]:
-        if self.has_passed_numpy:
+        if self.has_passed_numpy and not _is_as_before_numpy(array.type):
             read = pa.schema({self.name: input_type})
             rows = restored(pa.table({self.name: array}), read)
             check_digits(rows, read, {})
@@ -151,6 +159,9 @@ class CellEncoder:
             return [_raw(cell) for cell in cells]
         if isinstance(first, Mapping):
             return self._objects(cells, input_type)
+        are_vectors = kind is np.ndarray and first.ndim == 1 and len(set(map(len, cells))) == 1
+        if are_vectors and (rows := self._encode_matrix(np.stack(cells))) is not None:
+            return rows
         if kind in _ARROW_SCALARS or item_type in (float, str) or _is_arrow_array_or_number(first):
             return self._encode_arrow_array(pa.array(cells), input_type)
         if isinstance(first, list | tuple):
@@ -175,6 +186,58 @@ class CellEncoder:
         )
         objects = [{name: next(texts.get(name, others)) for name in cell} for cell in cells]
         return list(map(_raw, _in_one_key_order(objects)))
+
+
+def raw_cells(name: str, column: Any, *, is_from_frame: bool) -> list[bytes | None]:
+    """Return each cell of a column as the raw value of a record.
+
+    Raises:
+        ConfigError: A cell has another type than bytes, a string or an array of numbers.
+        InvalidRecord: A string is not valid Unicode, or an array has a null.
+    """
+    if isinstance(column, pa.Array | pa.ChunkedArray):
+        column = _numpy_cells(name, plain_column(pa.table({name: column}), name))
+    elif json_values.is_tensor(column):
+        column = as_numpy(column)
+    if is_matrix_of_numbers(column):
+        return [row.tobytes() for row in little_endian(column)]
+    # pandas has several ways to say null.
+    cells = column.astype(object).where(column.notna(), None) if is_from_frame else column
+    return [_raw_cell(name, cell) for cell in cells]
+
+
+def _raw_cell(name: str, cell: Any) -> bytes | None:
+    if cell is None:
+        return None
+    if isinstance(cell, bytes | bytearray | memoryview):
+        return bytes(cell)
+    if isinstance(cell, str):
+        try:
+            return cell.encode()
+        except UnicodeError as error:
+            raise InvalidRecord(f"cannot encode the column {name!r} as UTF-8: {error}") from error
+
+    array = as_numpy(cell) if json_values.is_tensor(cell) else None
+    if type(array) is np.ndarray and array.ndim and array.dtype.kind in "biuf":
+        return bytes(little_endian(array).tobytes())
+    raise ConfigError(
+        f"a value of type {type(cell).__name__} in the column {name!r}, but value= needs bytes, strings or "
+        f'arrays of numbers: convert vectors with np.asarray(vectors, "float32")'
+    )
+
+
+def _numpy_cells(name: str, array: pa.Array) -> list[Any]:
+    """Return the cells of an Arrow array, with its lists as NumPy arrays of the same type."""
+    if not is_list(array.type):
+        return cells_of(array)
+    if array.flatten().null_count:  # NumPy would make it NaN, and turn integers into floats.
+        raise InvalidRecord(f"column {name!r}: cannot write an array with a null as a raw value")
+    return [cell.values.to_numpy(zero_copy_only=False) if cell.is_valid else None for cell in array]
+
+
+def _is_as_before_numpy(kind: pa.DataType) -> bool:
+    """Return whether a column of this type certainly needs no restoring."""
+    return bool(pa.types.is_string(kind) or pa.types.is_integer(kind) or pa.types.is_boolean(kind))
 
 
 def _as_integers(texts: list[msgspec.Raw], array: pa.Array) -> list[msgspec.Raw]:
@@ -249,14 +312,14 @@ def _is_arrow_array_or_number(cell: Any) -> bool:
     return cell.dtype.kind in "biuf"  # a boolean, a signed or unsigned integer, or a float
 
 
-def _as_numpy(tensor: Any) -> Any:
+def as_numpy(tensor: Any) -> Any:
     """Convert a tensor to NumPy, so that its 32-bit floats are written with their own few digits."""
     if isinstance(tensor, np.ndarray):
         return tensor
     try:
-        return np.asarray(tensor)
-    except TypeError, RuntimeError:
-        # The tensor is on a GPU, has a gradient, or has a type that NumPy lacks.
+        # A tensor of PyTorch may be on a GPU, or have a gradient.
+        return np.asarray(tensor.detach().cpu() if hasattr(tensor, "cpu") else tensor)
+    except TypeError, RuntimeError, AttributeError:  # NumPy lacks the tensor's type, or cannot reach it.
         return json_values.to_plain(tensor)
 
 
@@ -271,5 +334,5 @@ def _simpler(cell: Any) -> Any:
     if isinstance(cell, np.ndarray | np.generic | datetime | timedelta):
         return json_values.to_plain(cell)
     if json_values.is_tensor(cell) or hasattr(cell, "__array__"):
-        return _as_numpy(cell)
+        return as_numpy(cell)
     return msgspec.to_builtins(cell, enc_hook=json_values.to_plain, builtin_types=(bytes, bytearray))

@@ -12,13 +12,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import islice
+from math import isnan
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from ray.data.block import BlockAccessor
 
 from raftlog.data import unchanged
-from raftlog.data.cells import CellEncoder, cells_of
+from raftlog.data.cells import CellEncoder, as_numpy, cells_of, raw_cells
+from raftlog.data.copying import deep_copy
 from raftlog.data.naming import (
     ERROR,
     TOMBSTONE,
@@ -29,10 +31,10 @@ from raftlog.data.naming import (
     place_of_records,
 )
 from raftlog.data.pairing import Part, owners_of
-from raftlog.data.restoring import has_integers_with_nulls, with_exact_integers
+from raftlog.data.restoring import has_integers_with_nulls, marked_nan, with_exact_integers
 from raftlog.data.typed import TypedValues
 from raftlog.errors import ConfigError, InvalidRecord
-from raftlog.record.arrow import pa
+from raftlog.record.arrow import np, pa
 from raftlog.record.columns import columns_of, table_of
 from raftlog.schemas.fields import Field
 from raftlog.schemas.framing import without_ids
@@ -42,6 +44,7 @@ from raftlog.schemas.partial_rows import Loss
 from raftlog.schemas.schema_arguments import schema_of_topics
 from raftlog.schemas.shapes import Objects
 from raftlog.schemas.strays import LiveInference, Place
+from raftlog.util import json_values
 
 if TYPE_CHECKING:
     from raftlog.record.types import Record
@@ -80,14 +83,32 @@ class DecodedBatch:
     spoiled: dict[int, Loss] = dataclasses.field(default_factory=dict)
     """The losses of the rows whose results would lack that part too. Encoding the results fills it."""
 
+    @cached_property
     def argument(self) -> Any:
-        """Return the rows in the format that the function takes. The function may change them."""
+        """The rows in the format that the function takes. The function may change them."""
         return _in_format(self.rows, self.batch_format) if self.batch_format != "numpy" else {**self.arrays}
 
     @cached_property
     def arrays(self) -> dict[str, Any]:
         """The very arrays that the function gets, or an empty dict if it takes another format."""
         return _in_format(self.rows, "numpy") if self.batch_format == "numpy" else {}
+
+    def copies_of(self, returned: list[Any]) -> list[Any] | None:
+        """Return copies of the batches that the function has returned, or None if they cannot be copied."""
+        try:
+            copies: list[Any] = deep_copy(returned)
+        except Exception:  # noqa: BLE001  The objects are the user's, and are then encoded without a copy.
+            return None
+
+        # A renamed field is recognized by the identity of its array, so the copy must replace that array.
+        names = {id(array): name for name, array in self.arrays.items()}
+        replaced: dict[str, Any] = {}
+        for part, copy in zip(returned, copies, strict=True):
+            for name, column in part.items() if type(part) is dict else ():
+                if id(column) in names:
+                    copy[name] = replaced.setdefault(names[id(column)], copy[name])
+        self.arrays.update(replaced)
+        return copies
 
     @cached_property
     def has_integers_as_doubles(self) -> bool:
@@ -120,6 +141,8 @@ class DecodedBatch:
         # function has renamed a field.
         name = self._former_name(encoder.name, column, owners)
         field = self.fields.get(name)
+        if name not in self.naming.fields and encoder.has_passed_numpy:
+            column = self._with_nans_kept(column, owners)
         # There is nothing to preserve if the column is not an input field, or if it holds its values exactly.
         if name not in self.naming.fields or unchanged.is_exact(self.rows[name], field):
             return encoder.encode(column, given)
@@ -149,6 +172,28 @@ class DecodedBatch:
                 # Remove the nulls that the cell's column has added for keys that only other records have.
                 texts[at] = unchanged.without_padding(texts[at], original, field)
         return texts
+
+    def _with_nans_kept(self, column: Any, owners: Sequence[int]) -> Any:
+        """Mark the NaNs in a new column of vectors, so that they are not written as null.
+
+        A row is left alone if the function got a NaN for its record, because that may have been a null.
+        """
+        if json_values.is_tensor(column):
+            column = as_numpy(column)
+        if isinstance(column, list) or getattr(column, "dtype", None) == np.dtype(object):
+            has_nan = any(map(_is_vector_with_nan, column))
+        else:
+            has_nan = type(column) is np.ndarray and column.ndim == 2 and _has_nan(column)
+        if not has_nan:
+            return column
+
+        given = _in_format(self.rows, "numpy").values()
+        return [
+            np.where(np.isnan(cell), marked_nan(np.asarray(cell).dtype), cell)
+            if _is_vector_with_nan(cell) and not any(_has_nan(cells[owner]) for cells in given)
+            else cell
+            for cell, owner in zip(column, owners, strict=True)
+        ]
 
     def _original_json(self, name: str, field: Field | None) -> list[msgspec.Raw] | None:
         """Return the JSON that each cell of an input column had in its record, or None if that is unknown."""
@@ -201,6 +246,7 @@ class ColumnBatches:
         topics: The topics whose schema a registry is asked for.
         source_count: How many topics the function's stage reads. A ``regroup`` before it merges ``topics``.
         keeps_unfit: True for ``on_error="column"``.
+        value: The returned column that is written as the raw value, or None to write all columns as JSON.
 
     Raises:
         ConfigError: An argument is invalid. Also the errors of ``read_topic`` for the schema.
@@ -215,11 +261,16 @@ class ColumnBatches:
         *,
         source_count: int = 1,
         keeps_unfit: bool = False,
+        value: str | None = None,
     ) -> None:
         if batch_format not in _FORMATS:
             raise ConfigError(f"batch_format must be 'numpy', 'pandas' or 'pyarrow', got {batch_format!r}")
 
+        if value is not None and not isinstance(value, str):
+            raise ConfigError(f"value must be the name of a column, got {value!r}")
+
         self._format = batch_format
+        self._value = value
         place = place_of_records(source_count)
         self._place_columns = [f"_{name}" for name in place]
         self._marked = tuple(dict.fromkeys((*check_record_columns(record_columns or ()), *place)))
@@ -328,6 +379,35 @@ class ColumnBatches:
             losses=losses,
         )
 
+    def decode_each(self, records: Sequence[Record], *, size: int, has_sink: bool) -> list[DecodedBatch]:
+        """Decode batches of ``size`` records together, which is cheaper, and return those before the first
+        that has a record which does not match the declared schema.
+        """
+        block = self.decode(records, None, has_sink=has_sink)
+        batches = []
+        first_row = 0
+        for start in range(0, len(records), size):
+            left_out = {at - start: why for at, why in block.left_out.items() if start <= at < start + size}
+            end_row = first_row + size - len(left_out)
+            if (
+                any(why is not None for why in left_out.values())
+                or min(block.losses, default=end_row) < end_row
+            ):
+                break
+            batch = dataclasses.replace(
+                block,
+                # A slice would let the function reach the other batches' rows through its buffers.
+                rows=block.rows.take(np.arange(first_row, end_row)),
+                records=block.records[first_row:end_row],
+                left_out=left_out,
+                losses={},
+                spoiled={},
+            )
+            _ = batch.argument  # This converts the rows now, and not on the function's thread.
+            batches.append(batch)
+            first_row = end_row
+        return batches
+
     def _undecoded(self, table: pa.Table, records: Sequence[Record]) -> DecodedBatch:
         """Return a batch that has the column ``value`` in place of a schema's fields."""
         naming = Naming.of((), ("value",), self._marked)
@@ -354,17 +434,22 @@ class ColumnBatches:
         values: list[list[bytes | None]] = [[] for _ in batch.records]
         for part in parts:
             part_owners = list(islice(owners, part.size))
-            columns = [self._encode_column(name, part, part_owners, batch) for name in names]
-            for owner, is_tombstone, *cells in zip(part_owners, _tombstones(part), *columns, strict=True):
-                values[owner].append(
-                    None if is_tombstone else msgspec.json.encode(dict(zip(keys, cells, strict=True)))
-                )
+            if self._value is None:
+                columns = [self._encode_column(name, part, part_owners, batch) for name in names]
+                rows = zip(*columns, strict=True) if columns else [()] * part.size
+                encoded = [msgspec.json.encode(dict(zip(keys, cells, strict=True))) for cells in rows]
+            else:
+                encoded = _raw_values(self._value, part)  # type: ignore[assignment]
+            for owner, is_tombstone, value in zip(part_owners, _tombstones(part), encoded, strict=True):
+                values[owner].append(None if is_tombstone else value)
             if batch.losses and ERROR in part.columns:
                 batch.spoiled |= _spoiled_rows(part, part_owners, keys, batch)
         return values
 
     def _written_columns(self, parts: Sequence[Part], batch: DecodedBatch) -> list[str]:
         """Return the names of the returned columns that become fields of the values, in order."""
+        if self._value is not None:
+            return [self._value]
         unwritten = {*batch.naming.record, TOMBSTONE_COLUMN}
         if ERROR in batch.rows.column_names:
             unwritten |= {ERROR, VALUE}
@@ -386,6 +471,28 @@ class ColumnBatches:
             may_hide_integers=batch.has_integers_as_doubles,
         )
         return batch.encode(encoder, part.columns[name], owners)
+
+
+def _raw_values(name: str, part: Part) -> list[bytes | None]:
+    if name in part.columns:
+        return raw_cells(name, part.columns[name], is_from_frame=part.frame_index is not None)
+    if all(_tombstones(part)):
+        return [None] * part.size
+    raise ConfigError(f"the columns {list(part.columns)}, but value={name!r} must name one of them")
+
+
+def _is_vector_with_nan(cell: Any) -> bool:
+    if type(cell) is list:
+        return {*map(type, cell)} == {float} and any(map(isnan, cell))
+    return type(cell) is np.ndarray and cell.ndim == 1 and cell.dtype.char in "fd" and _has_nan(cell)
+
+
+def _has_nan(cell: Any) -> bool:
+    if isinstance(cell, np.ndarray | np.generic) and cell.dtype != object:
+        return cell.dtype.kind == "f" and bool(np.isnan(np.asarray(cell)).any())
+    if isinstance(cell, dict | list | tuple | np.ndarray):
+        return any(map(_has_nan, cell.values() if isinstance(cell, dict) else cell))
+    return isinstance(cell, float) and isnan(cell)
 
 
 def _spoiled_rows(part: Part, owners: list[int], keys: list[str], batch: DecodedBatch) -> dict[int, Loss]:

@@ -150,6 +150,8 @@ def _check_record_columns(
         is_paired_by_place = all(name in part.columns for name in place)
         # A function may change ``_tombstone``, to delete a key.
         for name in [name for name in part.columns if naming.record.get(name, "tombstone") != "tombstone"]:
+            if is_paired_by_place and name in place:  # The pairing has found each of these values.
+                continue
             expected = given[name].take(part_owners).combine_chunks()
             if (column := part.cast(name, expected.type)) is not None and column.equals(expected):
                 continue

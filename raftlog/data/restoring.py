@@ -43,6 +43,11 @@ def with_marked_nans(array: pa.Array) -> pa.Array:
     return marked if marked.type == array.type else marked.cast(array.type)
 
 
+def marked_nan(dtype: Any) -> Any:
+    """Return the NaN of a NumPy type that :func:`restored` keeps."""
+    return np.array(_MARKED_NAN, np.uint64).view(np.float64).astype(dtype)
+
+
 def _mark_nans(array: pa.Array) -> pa.Array:
     if array.type not in (pa.float32(), pa.float64()):
         return array

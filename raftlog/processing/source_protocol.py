@@ -47,7 +47,8 @@ class Source(Protocol[RecordT]):
     def take_ahead(self) -> None:
         """Optionally submit one further batch, so that its calls overlap with the commit that is in flight.
 
-        This must not follow a rebalance, or change which records that commit finishes.
+        This must not follow a rebalance, or change which records that commit finishes. A series of batches
+        calls it again after each result.
         """
 
     def collect(self) -> list[Item[RecordT]] | None:

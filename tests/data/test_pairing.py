@@ -35,7 +35,7 @@ def written(values, function, batch_format="numpy", schema="json", record_column
     ]
     batch = columns.decode(records, columns.inference and columns.plan(records, ([], [])), has_sink=True)
     assert not batch.left_out
-    return [[row.decode() for row in rows] for rows in columns.encode([function(batch.argument())], batch)]
+    return [[row.decode() for row in rows] for rows in columns.encode([function(batch.argument)], batch)]
 
 
 def texts(rows):

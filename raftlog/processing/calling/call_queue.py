@@ -81,6 +81,16 @@ class CallQueue:
         self._waiting.clear()
         return items
 
+    @property
+    def has_full_batch(self) -> bool:
+        """Whether a full batch of new records comes next."""
+        return not self._batches and len(self._waiting) >= self.size
+
+    def take_full_batches(self) -> list[Item[Any]]:
+        """Remove and return the records of all full batches, if they come next."""
+        count = len(self._waiting) // self.size * self.size if self.has_full_batch else 0
+        return [self._waiting.popleft() for _ in range(count)]
+
     def drop_discarded(self) -> None:
         """Remove the records that the worker has given up."""
         self._waiting = deque(item for item in self._waiting if not item.is_discarded)

@@ -20,6 +20,7 @@ from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.batch_call import batch_call
+from raftlog.processing.calling.batch_series import BatchSeries
 from raftlog.processing.calling.call_outcomes import CallOutcomes
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.call_watch import CallWatch
@@ -76,6 +77,10 @@ class Calls:
         """Called on the function's thread for an item with ``needs_permit``. False discards the item."""
         self.hand_back: Callable[[Item[Any]], bool] = lambda _: False
         """Called for an item whose retry is due. True means that the source has left it to other workers."""
+        self.take_ahead: Callable[[], None] | None = None
+        """Set during a commit. A series of batches calls it after each result, to get further records."""
+        self.finished_ahead = 0
+        """How many records a series has finished during a commit. The source resets it."""
         self.after_joining: AfterJoining | None = None
         """The check that the source's consumer makes whenever it has joined the group."""
         self.sampler: Sampler | None = None
@@ -96,6 +101,20 @@ class Calls:
         self.is_sequential: Final = self._queue.is_sequential
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due_at = math.inf
+
+        # A series may repeat calls, and ignores the limits on rate and time. Inferred columns depend on the
+        # batches before, so they cannot be decoded ahead.
+        self._allows_series = (
+            work.columns is not None
+            and work.columns.inference is None
+            and self.policy.is_ordered
+            and config.semantics != "at-most-once"
+            and config.rate_limit is None
+            and config.time_limit is None
+        )
+        self._has_batch_succeeded = False
+        """Whether all records of the latest batch have succeeded. Only then may a series begin."""
+        self._submitted = asyncio.Event()
 
     @property
     def is_idle(self) -> bool:
@@ -142,6 +161,7 @@ class Calls:
         """Queue these items. With ``may_wait``, they wait up to ``batch_ms`` for their batch to fill."""
         if items:
             self._queue.add(items, asyncio.get_running_loop().time(), may_wait=may_wait)
+            self._submitted.set()
             self._start_calls()
 
     def hold_failed(self, item: Item[Any], error: BaseException) -> None:
@@ -365,6 +385,11 @@ class Calls:
 
     async def _call_as_batch(self, items: list[Item[Any]], watch: CallWatch) -> None:
         """Make one call for these items. If it raises, halve them, to isolate the failing records."""
+        has_backlog = len(items) == self._queue.size and self._queue.has_full_batch
+        if self._allows_series and self._has_batch_succeeded and has_backlog and self._may_continue_series():
+            await self._call_as_series(items, watch)
+            return
+
         plan = None
         if self.sampler is not None:
             plan, items = await self._plan_columns(self.sampler, items)
@@ -381,7 +406,37 @@ class Calls:
             self._queue.put_back(items, len(items))
             return
 
-        outcome = watch.results.popleft()
+        await self._conclude_batch(items, watch.results.popleft())
+        self._has_batch_succeeded = all(item.is_done and not item.is_dead for item in items)
+
+    async def _call_as_series(self, items: list[Item[Any]], watch: CallWatch) -> None:
+        """Call the function for these items and the following batches, and convert beside the calls."""
+        series = BatchSeries(
+            self._work,
+            self.caller,
+            self.converter,
+            self._queue,
+            submitted=self._submitted,
+            accept=self._accept_and_wake,
+            may_continue=self._may_continue_series,
+        )
+        failure = await series.run(items, watch)
+        # If the series has not even called the first batch, an ordinary call must make progress.
+        self._has_batch_succeeded = failure is None and items[0].is_done
+        if failure is not None:
+            await self._conclude_batch(*failure)
+
+    def _may_continue_series(self) -> bool:
+        return self.error is None and not self.is_winding_down and not self.policy.failing
+
+    def _accept_and_wake(self, items: list[Item[Any]], results: list[Any]) -> None:
+        self.outcomes.accept(items, results)
+        self.changed.set()
+        if self.take_ahead is not None and not self.is_stop_requested:
+            self.finished_ahead += len(items)
+            self.take_ahead()
+
+    async def _conclude_batch(self, items: list[Item[Any]], outcome: Any) -> None:
         if type(outcome) is Raised:
             await self.outcomes.conclude_failed_batch(items, outcome)
         else:

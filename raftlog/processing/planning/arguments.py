@@ -151,6 +151,8 @@ def _config_for(fn: object, given: Mapping[str, Any]) -> ProcessConfig:
     processes_in_bulk = isinstance(fn, NamedWindows | Join) or (is_regroup_by_fields and config.is_stateful)
     if processes_in_bulk and "batch_records" not in given:
         config = _with_default_batch_records(config, BATCH_RECORDS)
+    elif config.batch_size is not None and "batch_records" not in given:
+        config = _with_default_batch_records(config, config.batch_records)
     return config
 
 

@@ -177,7 +177,14 @@ class PartitionSource:
     def _room(self) -> int:
         """Return how many more records ``batch_records`` leaves room for."""
         blocked_count = sum(len(self._pending.get(place, ())) for place in self._paused_behind_slow_call)
-        return self._config.batch_records - self._pending_count + blocked_count
+        return self._records_max - self._pending_count + blocked_count
+
+    @property
+    def _records_max(self) -> int:
+        """The limit for pending records. Those that a series of batches finishes during a commit do not
+        count, up to the size of a transaction. A fast model would otherwise wait for most of each commit.
+        """
+        return self._config.batch_records + min(self._calls.finished_ahead, self._budget.ahead_max)
 
     def _pause_or_resume_slow_partitions(self) -> None:
         """Pause a partition whose finished records fill the room behind a slow call while threads are idle,
@@ -465,7 +472,8 @@ class PartitionSource:
     def _move_finished(self) -> None:
         """Move each partition's finished prefix to the deferred records, up to ``batch_records`` in all."""
         # A worker that is stopping commits everything that has finished, so it has no limit.
-        room = None if self._calls.is_winding_down else self._config.batch_records
+        room = None if self._calls.is_winding_down else self._records_max
+        self._calls.finished_ahead = 0
 
         for place, pending in list(self._pending.items()):
             finished = list(islice(takewhile(_IS_DONE, pending), room))
@@ -533,6 +541,7 @@ class PartitionSource:
         if rewinds:
             self._discard([*self._pending, *self._deferred])
             self._budget.note_failed()
+            self._calls.finished_ahead = 0
             self._has_unreported_poll = False
         await asyncio.sleep(pause_s)
         if rewinds:
