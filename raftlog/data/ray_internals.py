@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -93,6 +93,11 @@ def limited_reads(ds: ray.data.Dataset) -> Iterator[tuple[Any, int]]:
                     yield read.datasource, getattr(operator, "limit", 0) if is_next else 0
 
 
+def ends_with_limit(ds: ray.data.Dataset) -> bool:
+    """Return whether the last step of a Dataset is a ``limit``, as it is inside ``take`` and ``show``."""
+    return _is_operator(operators_of(ds)[0], "Limit")
+
+
 def _streaming_inputs(operator: Any) -> Iterator[Any]:
     yield operator
     is_all_to_all = _is_operator(operator, "AbstractAllToAll")
@@ -120,12 +125,15 @@ def functions_of(ds: ray.data.Dataset) -> list[Any]:
 def observe_datasets(
     on_created: Callable[[ray.data.Dataset], None],
     on_started: Callable[[ray.data.Dataset], Callable[[], None]],
+    on_iterated: Callable[[ray.data.Dataset, Iterable[Any]], Iterator[Any]],
 ) -> None:
-    """Patch Ray Data to report each new Dataset of this process, and each run. Call this at most once.
+    """Patch Ray Data to report this process's new Datasets, runs and iterations. Call this at most once.
 
     Args:
         on_started: Is called before a Dataset runs. It returns a function, which is called on another thread
             if all operators of that run complete.
+        on_iterated: Is called when a loop over a Dataset's rows or batches begins. It takes Ray's batches,
+            and returns the iterator that the loop gets instead.
 
     Raises:
         ConfigError: Ray has changed its private API. Nothing is observed.
@@ -136,6 +144,9 @@ def observe_datasets(
         initialize = dataset.__init__
         execute = dataset._execute_dag
         step = executor_class._scheduling_loop_step
+        iterator_class = import_module("ray.data._internal.iterator.iterator_impl").DataIteratorImpl
+        iterate = iterator_class._iter_batches
+        iterable_class = import_module("ray.data.iterator")._IterableFromIterator
 
     @wraps(initialize)
     def initialize_and_report(self: Any, *args: Any, **kwargs: Any) -> None:
@@ -156,6 +167,11 @@ def observe_datasets(
             on_completed()
         return has_work
 
+    @wraps(iterate)
+    def iterate_and_report(self: Any, *args: Any, **kwargs: Any) -> Any:
+        return iterable_class(partial(on_iterated, self._base_dataset, iterate(self, *args, **kwargs)))
+
+    iterator_class._iter_batches = iterate_and_report
     dataset.__init__ = initialize_and_report
     dataset._execute_dag = report_and_execute
     executor_class._scheduling_loop_step = step_and_report

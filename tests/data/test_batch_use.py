@@ -88,6 +88,17 @@ def failed(batch: Any) -> None:
         batch.map_batches(fail).materialize()
 
 
+def left_early(batch: Any) -> None:
+    # Ray's run has completed before the loop begins.
+    for _ in batch.materialize().iter_batches(batch_size=2):
+        break
+
+
+def peeked(batch: Any) -> Any:
+    next(iter(batch.iter_rows()))
+    return batch
+
+
 UNFINISHED: dict[str, Callable[[Any], object]] = {
     "lazy": lambda batch: batch.map_batches(store),
     "counted": only_counted,
@@ -95,10 +106,17 @@ UNFINISHED: dict[str, Callable[[Any], object]] = {
     "limited": lambda batch: batch.take(3),
     "an unused iterator": lambda batch: batch.iter_batches(),
     "failed": failed,
+    "left early": left_early,
+    "peeked": peeked,
+    "peeked twice": lambda batch: peeked(peeked(batch)).take(3),
 }
 FINISHED: dict[str, Callable[[Any], object]] = {
     "taken": lambda batch: batch.take_all(),
     "shown": lambda batch: batch.take(20),
+    "taken as one batch": lambda batch: batch.take_batch(20),
+    "run after a peek": lambda batch: peeked(batch).map(store).materialize(),
+    "iterated after a peek": lambda batch: [*peeked(batch.materialize()).iter_rows()],
+    "shown afterwards": lambda batch: (batch.to_pandas(), batch.take(1)),
     "iterated": lambda batch: [*batch.map_batches(store).iter_batches()],
     "counted": lambda batch: batch.map(store).count(),
     "in two steps": lambda batch: batch.materialize().map(store).materialize(),
