@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from raftlog.data.naming import Naming
 from raftlog.data.ray_internals import operators_of, passes_numpy
 from raftlog.data.read_note import note_of
-from raftlog.data.restoring import check_digits, restored
+from raftlog.data.restoring import check_digits, check_likely_integers, restored
 from raftlog.data.source import sources_of
 from raftlog.record.arrow import pa
 
@@ -65,6 +65,7 @@ class Origin:
         rows = restored(rows, self.schema)
         if wanted is not None:
             check_digits(rows, self.schema, wanted)
+            check_likely_integers(rows, self.schema, wanted)
         return rows
 
     def for_table(self, rows: pa.Table, table: pa.Schema) -> pa.Table:

@@ -144,6 +144,39 @@ def check_digits(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataTy
                 raise InvalidRecord(f"column {name!r}: {PRECISION_LOSS_MESSAGE}")
 
 
+def check_likely_integers(rows: pa.Table, read: pa.Schema, wanted: Mapping[str, pa.DataType]) -> None:
+    """Raise InvalidRecord for rounded integers that :func:`check_digits` misses, because the user's function
+    has renamed their column or dropped its nulls.
+
+    Such a column has only whole numbers, of which the largest needs 54 to 64 bits. Either it had integers in
+    ``read``, or it is new and has a null. ``wanted`` is as in :func:`check_digits`.
+    """
+    # A record's offset is never null, so NumPy does not round it.
+    if not any(_has_long_integers(field.type) for field in read if field.name != "_offset"):
+        return
+
+    for name, column in zip(rows.column_names, rows.columns, strict=True):
+        read_type = read.field(name).type if name in read.names else pa.null()
+        for path, numbers in large_floats(column):
+            before = type_at(read_type, path)
+            is_suspect = numbers.null_count > 0 if pa.types.is_null(before) else _has_long_integers(before)
+            is_cast = not pa.types.is_null(type_at(wanted.get(name, pa.null()), path))
+            if is_suspect and not is_cast and _are_whole_within_64_bits(numbers):
+                raise InvalidRecord(f"column {name!r}: {PRECISION_LOSS_MESSAGE}")
+
+
+def _are_whole_within_64_bits(numbers: Column) -> bool:
+    if not pa.types.is_float64(numbers.type):
+        return False
+    are_whole = pc.all(pc.equal(pc.floor(numbers), numbers)).as_py()
+    return bool(are_whole and pc.max(pc.abs(numbers)).as_py() <= 2.0**64)
+
+
+def _has_long_integers(kind: pa.DataType) -> bool:
+    parts = (kind.field(number).type for number in range(kind.num_fields))
+    return kind in (pa.int64(), pa.uint64()) or any(_has_long_integers(part) for part in parts)
+
+
 def large_floats(column: Column, path: Path = ()) -> Iterator[tuple[Path, Column]]:
     """Find floats that are too large to represent an integer exactly. Yield (path, values) for each nested
     part of the column that contains one.

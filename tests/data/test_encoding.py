@@ -157,6 +157,39 @@ def test_json_encoding_rejects_integers_that_numpy_has_rounded(key: float, numbe
         encoded(rows, value=None, key="_key", keys="json", origin=origin)
 
 
+def written(kind: pa.DataType, numbers: list[Any], *, name: str = "user", through_numpy: bool = True) -> Any:
+    read = pa.schema({"_offset": pa.int64(), "id": kind})
+    origin = Origin(read, Naming.of(["id"], None, ["offset"]), through_numpy=through_numpy)
+    return encoded(pa.table({name: numbers}), value=None, origin=origin)[ANY_PARTITION]
+
+
+def test_json_encoding_rejects_rounded_integers_under_another_name() -> None:
+    large = 2**60 + 1
+    for numbers in ([float(large), float("nan")], [[float(large), float("nan")]]):
+        with pytest.raises(InvalidRecord, match=r"'user'.*lose digits.*batch_format='pyarrow'"):
+            written(pa.int64(), numbers)
+    assert str(large) in str(written(pa.int64(), [large, None], through_numpy=False))
+
+
+def test_json_encoding_rejects_rounded_integers_whose_nulls_were_dropped() -> None:
+    with pytest.raises(InvalidRecord, match=r"'id'.*lose digits"):
+        written(pa.int64(), [float(2**60 + 1)], name="id")
+    assert written(pa.int64(), [1e30], name="id") == [(None, b'{"id":1e+30}')]
+
+
+@pytest.mark.parametrize(
+    ("kind", "numbers"),
+    [
+        (pa.int64(), [1e18, 0.5, float("nan")]),
+        (pa.int64(), [1e30, float("nan")]),
+        (pa.int64(), [1e18, 1.0]),
+        (pa.float64(), [1e18, float("nan")]),
+    ],
+)
+def test_large_doubles_that_cannot_be_rounded_integers_are_written(kind: Any, numbers: list[float]) -> None:
+    assert len(written(kind, numbers)) == len(numbers)
+
+
 def test_keys_can_choose_the_partition_by_librdkafkas_rule() -> None:
     keys = [b"key %d" % number for number in range(40)]
     found = encoded(pa.table({"v": keys, "k": keys}), key="k", partitioner="consistent_random")
