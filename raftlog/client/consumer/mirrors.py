@@ -7,22 +7,39 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
-from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
-from raftlog.errors import IncompleteRead, PermissionDenied, RaftlogError
-from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, DescribeGroupsRequest
-from raftlog.record.mirror_notes import Note, decode_note, mirror_group
+from raftlog.errors import (
+    Busy,
+    ConnectionLost,
+    IncompleteRead,
+    PermissionDenied,
+    RaftlogError,
+    RequestTimeout,
+)
+from raftlog.net.rpc import (
+    OFFSET_EARLIEST,
+    OFFSET_LATEST,
+    READ_COMMITTED,
+    READ_UNCOMMITTED,
+    DescribeGroupsRequest,
+)
+from raftlog.record.batch import iter_batches
+from raftlog.record.mirror_notes import Note, decode_note, mirror_group, position_after
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 
 _FIRST_LOOKUP_S: Final = 2.0
-"""A bounded read must work while the group coordinator is down, so it waits only this long to learn whether
-a topic has a mirror.
+"""A bounded read must work while the group coordinator is down. If the coordinator has not said within this
+time whether a topic has a mirror, the read therefore also examines the topic's newest records.
 """
+_TAIL_OFFSETS: Final = 16
+"""How many of a partition's last offsets are examined. Transaction markers have offsets too."""
 _POLL_S: Final = 0.25
 
 
@@ -115,15 +132,64 @@ async def wait_for_mirrors(
 
     Raises:
         IncompleteRead: a mirror has made no progress for that long.
+        ConnectionLost, RequestTimeout, Busy: the group coordinator does not respond, and no record shows that
+            the topic has no mirror.
     """
     for name in topics:
-        try:
-            async with asyncio.timeout(_FIRST_LOOKUP_S):
-                progress = await find_mirror_progress(cluster, name)
-        except RaftlogError, TimeoutError:
-            return
-        if progress.incomplete:
+        if await _is_being_copied(cluster, name, is_stopped):
             await _wait_for_copy(cluster, name, LOOKUP_TIMEOUT_S if timeout is None else timeout, is_stopped)
+
+
+async def _is_being_copied(cluster: ClusterClient, name: str, is_stopped: Callable[[], bool]) -> bool:
+    """Return whether a topic has a mirror that has yet to catch up with Kafka for the first time."""
+    lookup = asyncio.create_task(find_mirror_progress(cluster, name))
+    has_own_record = asyncio.Event()
+    tasks: list[asyncio.Task[object]] = [lookup]
+    try:
+        await asyncio.wait([lookup], timeout=_FIRST_LOOKUP_S)
+        if not lookup.done():
+            tasks.append(asyncio.create_task(_search_for_own_record(cluster, name, has_own_record)))
+        while not lookup.done():
+            if has_own_record.is_set() or is_stopped():
+                return False
+            await asyncio.wait([lookup], timeout=_POLL_S)
+        return bool(lookup.result().incomplete)
+    except RaftlogError as error:
+        if isinstance(error, ConnectionLost | RequestTimeout | Busy):
+            raise
+        return False  # The read itself reports a problem such as a deleted topic.
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def _search_for_own_record(cluster: ClusterClient, name: str, found: asyncio.Event) -> None:
+    """Set the event if any partition ends with a record that no mirror has written."""
+    finder = OffsetFinder(cluster, READ_UNCOMMITTED)
+
+    async def search(view: PartitionView) -> None:
+        with suppress(RaftlogError):  # The outage may affect this partition too.
+            if await _ends_with_own_record(finder, view):
+                found.set()
+
+    with suppress(RaftlogError):
+        topic = await cluster.topic(name, timeout=LOOKUP_TIMEOUT_S)
+        await asyncio.gather(*map(search, topic.partitions))
+
+
+async def _ends_with_own_record(finder: OffsetFinder, view: PartitionView) -> bool:
+    from raftlog.record.codec import decode_batch
+
+    first = await finder.find(view, OFFSET_EARLIEST)
+    end = await finder.find(view, OFFSET_LATEST)
+    chunk, _ = await finder.read_at(view, max(first, end - _TAIL_OFFSETS))
+    batches = [
+        batch for _, header, batch in iter_batches(chunk) if header.record_count and not header.is_control
+    ]
+    if not batches:
+        return False
+    last_record = decode_batch(batches[-1], view.topic, view.index)[-1]
+    return position_after(last_record.headers) is None
 
 
 async def _wait_for_copy(

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from raftlog import agg, regroup, windows
+from raftlog.client.consumer import mirrors
 from raftlog.errors import IncompleteRead, RequestTimeout
 from tests.processing.event_time.event_time_kit import IDLE
 from tests.processing.mirror.mirror_kit import GROUP
@@ -112,6 +113,48 @@ def test_a_bounded_read_names_a_mirror_that_has_stopped_halfway(world, half_copi
     world.loop.run_for(30)
     world.follow(str(raised.value))
     assert world.ask(reader) == 1
+
+
+def delay_coordinator(monkeypatch, seconds):
+    fetch = mirrors._fetch_commits
+    responds_at = None
+
+    async def fetch_late(*args):
+        nonlocal responds_at
+        now = asyncio.get_running_loop().time()
+        responds_at = responds_at or now + seconds
+        await asyncio.sleep(min(responds_at - now, 30))
+        if responds_at - now > 30:
+            raise RequestTimeout("the coordinator does not respond", indeterminate=False)
+        return await fetch(*args)
+
+    monkeypatch.setattr(mirrors, "_fetch_commits", fetch_late)
+
+
+@pytest.mark.quick_cases("read_all")
+@pytest.mark.parametrize("reader", [read_all, process_all])
+def test_a_slow_coordinator_does_not_cancel_the_wait(world, half_copied, reader, monkeypatch):
+    async def wait(log):
+        reading = asyncio.create_task(reader(log))
+        await asyncio.sleep(6)
+        half_copied.open_from = None
+        return await reading
+
+    delay_coordinator(monkeypatch, 4)
+    assert world.ask(wait) == 20
+
+
+@pytest.mark.slow
+def test_without_a_coordinator_only_a_topic_with_records_of_its_own_is_read(world, half_copied, monkeypatch):
+    async def write_and_read(log):
+        async with log.producer() as producer:
+            await producer.send("out", b"own")
+        return len(await read(log, "out"))
+
+    delay_coordinator(monkeypatch, 3600)
+    assert world.ask(write_and_read) == 1
+    with pytest.raises(RequestTimeout, match="the coordinator does not respond"):
+        world.ask(read_all)
 
 
 @pytest.mark.slow
