@@ -149,8 +149,10 @@ class RunningTasks:
         """Describe this call of ``work`` for the process's registry."""
         context = self._core.context
         config = context.config
-        code = fn, config.serde, config.result_serde
-        return Registration.of(context.cluster, config.group, (), code, queue=context.topic, loop=loop)
+        serdes = config.serde, config.result_serde
+        return Registration.of(
+            context.cluster, config.group, (), [(fn, None)], serdes, queue=context.topic, loop=loop
+        )
 
     @contextmanager
     def registered(self, handle: object, registration: Registration) -> Iterator[None]:

@@ -2,16 +2,22 @@
 
 In a notebook, each run of a cell starts another processor, and often drops the handle of the previous one.
 If both ran, they would share the records, and some results would come from code that no longer exists.
+
+One run of a script or a cell may also start the same function several times, for example once for each GPU.
+Nothing was edited between those calls, so they all keep running, even if the function's values differ.
 """
 
 from __future__ import annotations
 
 import asyncio
 import gc
+import inspect
 import logging
 import os
+import sys
+import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import is_dataclass
 from functools import partial
 from itertools import islice
@@ -40,6 +46,11 @@ class Registration(NamedTuple):
     share: tuple[str, frozenset[str]]
     """The runtime's name for its process, and the source topics. Calls that agree on both share records."""
     fingerprint: list[object]
+    """The code, with the values that it refers to."""
+    definitions: list[object]
+    """The functions' definitions and their sinks, without any values."""
+    top_level: CodeType | None
+    """The script or the cell that was running at the time of the call, if that is known."""
 
     @classmethod
     def of(
@@ -47,26 +58,44 @@ class Registration(NamedTuple):
         cluster: ClusterClient,
         group: str,
         sources: Iterable[str],
-        code: Iterable[object],
+        steps: Sequence[tuple[object, str | None]],
+        settings: Iterable[object],
         *,
         queue: str | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> Registration:
-        """Describe a call that is about to start its workers."""
+        """Describe a call that is about to start its workers.
+
+        Args:
+            steps: Each function with its sink.
+            settings: The other arguments that determine the results, such as serializers.
+        """
         key = os.getpid(), cluster.bootstrap.cluster_id, group
-        return cls(key, queue, loop, (cluster.runtime.process, frozenset(sources)), _fingerprint(code))
+        share = cluster.runtime.process, frozenset(sources)
+        fingerprint = _fingerprint([*steps, *settings])
+        definitions: list[object] = [(_definition_of(function), sink) for function, sink in steps]
+        return cls(key, queue, loop, share, fingerprint, definitions, _running_top_level())
+
+    def _replaces(self, earlier: Registration) -> bool:
+        """Return whether this call reads the same records as an earlier one, but with other code."""
+        if (earlier.queue, earlier.share) != (self.queue, self.share):
+            return False
+        if earlier.fingerprint == self.fingerprint:
+            return False
+
+        is_same_run = self.top_level is not None and self.top_level is earlier.top_level
+        # The threads of a script may start their workers after its last line has run.
+        has_script_ended = not threading.main_thread().is_alive()
+        if is_same_run or has_script_ended:
+            return earlier.definitions != self.definitions
+        return True
 
     def stop_earlier_versions(self) -> list[Any]:
         """Stop the workers that read the same records with other code, and return their handles.
 
         Those of a blocking Log have ended on return. Those on an event loop start no further call.
         """
-        earlier = [
-            handle
-            for handle, entry in _running(self.key).items()
-            if (entry.queue, entry.share) == (self.queue, self.share)
-            and entry.fingerprint != self.fingerprint
-        ]
+        earlier = [handle for handle, entry in _running(self.key).items() if self._replaces(entry)]
         for handle in earlier:
             problem = (
                 f"group {self.key[2]} was started again with other code, so this process has stopped the "
@@ -114,6 +143,33 @@ def _running(key: tuple[int, str, str]) -> dict[Any, Registration]:
         if entry.loop is None or not entry.loop.is_closed():
             running[handle] = entry
     return running
+
+
+def _running_top_level() -> CodeType | None:
+    """Return the code of the script, module or notebook cell that the main thread is running, if any."""
+    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    if frame is None:
+        return None
+
+    # Between two cells, this is the frame of the script that launched the notebook's kernel. The kernel has
+    # replaced that script's module ``__main__`` with the notebook's own.
+    scope = frame.f_globals
+    is_launcher = scope.get("__name__") == "__main__" and scope is not vars(sys.modules["__main__"])
+    return None if is_launcher else frame.f_code
+
+
+def _definition_of(function: object) -> object:
+    """Return the code or the class that defines a callable, whatever arguments or attributes it has."""
+    if isinstance(function, partial):
+        return _definition_of(function.func)
+    if isinstance(function, MethodType):
+        return _definition_of(function.__func__)
+    if isinstance(function, FunctionType):
+        unwrapped = inspect.unwrap(function)
+        return unwrapped.__code__ if isinstance(unwrapped, FunctionType) else unwrapped
+    return function if isinstance(function, type) or inspect.isroutine(function) else type(function)
 
 
 def _fingerprint(roots: Iterable[object]) -> list[object]:

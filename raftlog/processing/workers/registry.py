@@ -23,9 +23,7 @@ def registration_of(
     cluster: ClusterClient, stages: Sequence[PlannedStage], loop: asyncio.AbstractEventLoop | None = None
 ) -> Registration:
     """Describe a processor that is about to start."""
-    code = [
-        (function, work.sink, *(getattr(work.config, name) for name in _CODE_SETTINGS))
-        for work, function in stages
-    ]
+    steps = [(function, work.sink) for work, function in stages]
+    settings = [getattr(work.config, name) for work, _ in stages for name in _CODE_SETTINGS]
     sources = {topic for work, _ in stages for topic in work.source if topic not in work.regrouped}
-    return Registration.of(cluster, stages[-1].work.group, sources, code, loop=loop)
+    return Registration.of(cluster, stages[-1].work.group, sources, steps, settings, loop=loop)

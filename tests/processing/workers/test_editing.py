@@ -191,6 +191,38 @@ def test_an_asyncio_processor_survives_a_cancelled_wait_and_is_replaced_too(sour
         world.run(work())
 
 
+WORKERS = {
+    "closure": "def start(gpu): return log.process(*names, lambda record: gpu)",
+    "partial": "def start(gpu): return log.process(*names, partial(lambda gpu, record: gpu, gpu))",
+    "constructor": (
+        "class Model:\n    def __init__(self, gpu): pass\n    def __call__(self, record): pass\n"
+        "def start(gpu): return log.process(*names, Model, fn_constructor_args=(gpu,))"
+    ),
+    "cache": (
+        "cache = {}\ndef fn(record, cache=cache): pass\n"
+        "def start(gpu):\n    cache[gpu] = 1\n    return log.process(*names, fn)"
+    ),
+}
+
+
+@pytest.mark.quick_cases("constructor")
+@pytest.mark.parametrize("name", WORKERS)
+def test_workers_with_other_values_share_a_group_until_another_cell_starts_one(name, caplog):
+    async def work():
+        async with world.log() as log:
+            scope = {"__name__": "cell", "log": log, "names": (TOPIC, OTHER, GROUP), "partial": partial}
+            exec(f"{WORKERS[name]}\nworkers = [start('cuda:0'), start('cuda:1')]", scope)
+            assert WARNING not in caplog.text
+
+            exec("start('cpu')", scope)
+            for worker in scope["workers"]:
+                with pytest.raises(ProcessingFailed, match=WARNING):
+                    await worker.wait()
+
+    with ProcessWorld() as world:
+        world.run(work())
+
+
 def test_a_processor_whose_event_loop_was_closed_is_not_running(caplog):
     async def start(function):
         return world.log().process(TOPIC, OTHER, GROUP, function)
