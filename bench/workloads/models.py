@@ -88,7 +88,7 @@ def measure(fleet: Fleet, log: raftlog.Log, scale: float) -> dict[str, float]:
     fill(log, "few", 200)
     embed(log, "few", "warm", 64)  # The first run imports the libraries.
 
-    count = round(9600 * scale)
+    count = round(19_200 * scale)
     fill(log, "texts", count)
     worker_s = time.process_time()
     brokers_s = cpu_seconds(fleet.pids)
