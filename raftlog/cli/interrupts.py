@@ -80,7 +80,7 @@ def warn_if_interrupted(describe_loss: Callable[[], str]) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def postpone_interrupts(notice: str) -> Iterator[None]:
+def postpone_interrupts(notice: str | None = None) -> Iterator[None]:
     """Deliver the first SIGINT or SIGTERM only after the block. A second signal is delivered at once.
 
     Args:
@@ -97,8 +97,9 @@ def postpone_interrupts(notice: str) -> Iterator[None]:
     def postpone(number: int, frame: object) -> None:
         received.append(number)
         restore.close()
-        with contextlib.suppress(OSError):
-            os.write(2, f"{notice}\n".encode())
+        if notice is not None:
+            with contextlib.suppress(OSError):
+                os.write(2, f"{notice}\n".encode())
 
     with restore:
         # Hide signals from the watchdog, which would end the process in the middle of the block.

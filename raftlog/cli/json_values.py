@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
-from typing import Final
+from functools import cache
+from typing import Any, Final
 
 import msgspec
 
-from raftlog.cli.lines import BadLine, Line
+from raftlog.cli.lines import BadLine, Block, Line, TextLines
 from raftlog.cli.time_column import TimeColumn, UntimedRow
 
 _JSON_ERRORS: Final = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 _SPLIT_LIST_HINT: Final = "jq -c '.[]' FILE puts each item of a list on its own line"
 _ONE_PER_LINE_HINT: Final = f"{_SPLIT_LIST_HINT}, and jq -c . FILE does the same for each value"
 _LIST_OF_OBJECTS: Final = re.compile(rb"\[\s*\{")
+_QUOTE: Final = ord('"')
+_BACKSLASH: Final = ord("\\")
 _ANY_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _FIELDS_DECODER: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
@@ -36,7 +39,7 @@ class JsonLines:
 
     def __init__(
         self,
-        lines: Iterable[str],
+        lines: TextLines,
         key: str | None,
         time: str | None,
         is_confirmed: bool,
@@ -65,14 +68,15 @@ class JsonLines:
 
 
 def _parse_lines(
-    lines: Iterable[str], key: str | None, time: str | None, *, is_confirmed: bool
+    lines: TextLines, key: str | None, time: str | None, *, is_confirmed: bool
 ) -> Iterator[UntimedRow]:
     """Yield each non-empty line as a record whose value is the line itself, after checking that it is JSON.
 
     ``key`` and ``time`` name the fields that hold the record's key and timestamp, or are None. The timestamp
     is passed on unparsed.
     """
-    for number, line in enumerate(lines, 1):
+    for line in lines:
+        number = lines.number
         value = line.encode().strip()
         if not value:
             continue
@@ -96,6 +100,43 @@ def _parse_lines(
             raise BadLine(f"line {number}: {error}") from None
         record = Line(None if record_key is None else record_key.encode(), value)
         yield UntimedRow(number, record, time_text)
+
+
+def parse_block(data: bytes, key: str | None) -> Block | None:
+    """Parse many lines after the first. Return None if one is empty or invalid, or has a null key."""
+    values = list(map(bytes.strip, data.splitlines()))
+    try:
+        data.decode()  # The decoders do not check the encoding of the strings that they skip.
+        if key is None:
+            list(map(_ANY_DECODER.decode, values))
+            return Block(values)
+
+        decode = _key_decoder(key).decode
+        written_keys = [bytes(decode(value).key) for value in values]
+        # Most keys are strings without escapes or integers, which need no decoding.
+        keys = [
+            written[1:-1]
+            if written[0] == _QUOTE and _BACKSLASH not in written
+            else (written if written.isdigit() else _decode_key(written, key))
+            for written in written_keys
+        ]
+    except ValueError, RecursionError:  # msgspec's errors are ValueErrors too.
+        return None
+    return Block(values, keys)
+
+
+@cache
+def _key_decoder(name: str) -> msgspec.json.Decoder[Any]:
+    """Return a decoder that skips all other fields. Raise ValueError if the name needs escaping."""
+    keyed = msgspec.defstruct("Keyed", [("key", msgspec.Raw)], rename={"key": name}, gc=False)
+    return msgspec.json.Decoder(keyed)
+
+
+def _decode_key(written: bytes, name: str) -> bytes:
+    text = _string_field({name: msgspec.Raw(written)}, name)
+    if text is None:
+        raise ValueError("a block cannot hold a record without a key")
+    return text.encode()
 
 
 def _string_field(fields: dict[str, msgspec.Raw], name: str) -> str | None:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import codecs
 import io
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import BinaryIO, Final, NamedTuple
@@ -32,6 +33,16 @@ class Line(NamedTuple):
     headers: tuple[tuple[str, bytes | None], ...] = ()
     timestamp_ms: int | None = None
     partition: int | None = None
+
+
+@dataclass(slots=True)
+class Block:
+    """The records of consecutive lines, one for each line. Either all of them have a key, or none has."""
+
+    values: Sequence[bytes]
+    keys: Sequence[bytes] | None = None
+    first_number: int = 0
+    """The number of the first line."""
 
 
 def parse_timestamp_ms(text: str) -> int:
@@ -123,6 +134,7 @@ class ByteLines:
 
     def __init__(self, stream: BinaryIO) -> None:
         self._stream = stream
+        self._is_windows = False
         self.number = 0
 
     def __iter__(self) -> Iterator[bytes]:
@@ -132,17 +144,28 @@ class ByteLines:
             BadLine: The input begins with the byte-order mark of UTF-16, a line is longer than
                 LINE_MAX_BYTES, or the lines end with a carriage return only.
         """
-        is_windows = False
         for line in iter(partial(self._stream.readline, LINE_MAX_BYTES), b""):
             self.number += 1
             if self.number == 1:
                 _reject_utf_16(line)
                 line = line.removeprefix(codecs.BOM_UTF8)
                 _reject_carriage_return_endings(line)
-                is_windows = line.endswith(b"\r\n")
+                self._is_windows = line.endswith(b"\r\n")
 
             _check_length(line, self.number)
-            yield line[:-2] + b"\n" if is_windows and line.endswith(b"\r\n") else line
+            yield line[:-2] + b"\n" if self._is_windows and line.endswith(b"\r\n") else line
+
+    def split_block(self, data: bytes, separator: bytes | None) -> Block | None:
+        """Do the work of :func:`split_lines` for later lines, or return None if one has no separator."""
+        if self._is_windows:
+            data = data.replace(b"\r\n", b"\n")
+        lines = data.split(b"\n")
+        lines.pop()  # Nothing follows the last line feed.
+        if separator is None:
+            return Block(lines)
+
+        keys, separators, values = zip(*[line.partition(separator) for line in lines], strict=True)
+        return Block(values, keys) if all(separators) else None
 
 
 def _check_length(line: str | bytes, number: int) -> None:
@@ -188,7 +211,7 @@ def _reject_carriage_return_endings(first_line: bytes) -> None:
         )
 
 
-def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Line]:
+def split_lines(lines: ByteLines, separator: bytes | None) -> Iterator[Line]:
     """Split each line into key and value at the first ``separator``.
 
     With a separator, empty lines at the end of the input are ignored. Without one, each whole line is a
@@ -199,7 +222,7 @@ def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Lin
             partition.
     """
     first_empty_line = 0  # Empty lines are an error only if another line follows them.
-    for number, line in enumerate(lines, 1):
+    for line in lines:
         text = line.removesuffix(b"\n")
         if separator is None:
             yield Line(None, text)
@@ -207,12 +230,12 @@ def split_lines(lines: Iterable[bytes], separator: bytes | None) -> Iterator[Lin
 
         key, has_separator, value = text.partition(separator)
         if not has_separator and not text.strip():
-            first_empty_line = first_empty_line or number
+            first_empty_line = first_empty_line or lines.number
             continue
         if first_empty_line:
             raise _missing_separator(first_empty_line, b"", separator)
         if not has_separator:
-            raise _missing_separator(number, text, separator)
+            raise _missing_separator(lines.number, text, separator)
         yield Line(key, value)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import os
 import shutil
@@ -9,7 +10,8 @@ import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import BinaryIO, Final, Literal
+from functools import partial
+from typing import BinaryIO, Final, Literal, cast
 
 import msgspec
 import typer
@@ -19,8 +21,9 @@ from raftlog.cli.csv_rows import Rows
 from raftlog.cli.csv_types import ColumnTypes
 from raftlog.cli.format import unescape
 from raftlog.cli.json_records import json_records
-from raftlog.cli.json_values import JsonLines, reject_json_input
-from raftlog.cli.lines import ByteLines, Line, TextLines, split_lines
+from raftlog.cli.json_values import JsonLines, parse_block, reject_json_input
+from raftlog.cli.line_blocks import BlockInput
+from raftlog.cli.lines import Block, ByteLines, Line, TextLines, split_lines
 from raftlog.cli.session import say
 from raftlog.cli.time_column import TimeColumn
 
@@ -100,7 +103,7 @@ class InputReader:
 
     @property
     def number(self) -> int:
-        """The number of the line on which the latest record of :meth:`records` ends."""
+        """The number of the line on which the latest record of :meth:`records` ends, unless it is a block."""
         return self._source.number
 
     def infer_types(self, files: ExitStack) -> ColumnTypes:
@@ -111,7 +114,7 @@ class InputReader:
         self._stream = copy
         copy.seek(0)
 
-        reader = self._rows(lambda message: None)
+        reader = self._rows(TextLines(copy), lambda message: None)
         assert isinstance(reader, Rows), "--typed requires --csv"
         rows = reader.untimed()
         first_rows = list(itertools.islice(rows, 1))  # Reading one row finds the separator.
@@ -127,24 +130,41 @@ class InputReader:
         """Find out whether the day or the month comes first in dates, if the input can be read twice."""
         if self._format.time is not None and self._stream.seekable():
             start = self._stream.tell()
-            self._times.scan(self._rows(lambda message: None).untimed())
+            self._times.scan(self._rows(TextLines(self._stream), lambda message: None).untimed())
             self._stream.seek(start)
 
-    def records(self) -> Iterable[Line]:
+    def records(self) -> Iterable[Line | Block]:
         """Return the records, which are read lazily."""
+        given = self._format
+        # Blocks have neither headers nor times. At a terminal, looking for one would swallow a Ctrl-D.
+        if given.csv or given.json or given.has_headers or given.time is not None or self._stream.isatty():
+            return self._single_records(self._stream)
+
+        stream = BlockInput(cast(io.BufferedIOBase, self._stream))
+        if given.jsonl:
+            text = TextLines(cast(BinaryIO, stream))
+            rows = self._source = self._rows(text, say)
+            return stream.with_blocks(rows, text, partial(parse_block, key=given.key))
+        lines = ByteLines(cast(BinaryIO, stream))
+        parse = partial(lines.split_block, separator=self._separator)
+        return stream.with_blocks(self._plain_records(lines), lines, parse)
+
+    def _single_records(self, stream: BinaryIO) -> Iterable[Line]:
         if self._format.csv or self._format.jsonl:
-            rows = self._source = self._rows(say)
+            rows = self._source = self._rows(TextLines(stream), say)
             return rows
         if self._format.json:
-            text = self._source = TextLines(self._stream)
+            text = self._source = TextLines(stream)
             return json_records(text)
-        lines = self._source = ByteLines(self._stream)
+        return self._plain_records(ByteLines(stream))
+
+    def _plain_records(self, lines: ByteLines) -> Iterable[Line]:
+        self._source = lines
         records = split_lines(lines, self._separator)
         return records if self._format.is_confirmed else reject_json_input(records, self._format.key)
 
-    def _rows(self, warn: Callable[[str], None]) -> Rows | JsonLines:
+    def _rows(self, lines: TextLines, warn: Callable[[str], None]) -> Rows | JsonLines:
         given = self._format
-        lines = TextLines(self._stream)
         if given.jsonl:
             return JsonLines(
                 lines, key=given.key, time=given.time, is_confirmed=given.is_confirmed, times=self._times

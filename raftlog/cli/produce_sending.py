@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from raftlog.cli.advice import suggest
-from raftlog.cli.lines import BadLine, Line
+from raftlog.cli.interrupts import postpone_interrupts
+from raftlog.cli.lines import BadLine, Block, Line
 from raftlog.cli.produce_input import InputReader
 from raftlog.cli.progress import Progress
-from raftlog.cli.sent_lines import SentLines
+from raftlog.cli.sent_lines import SentBlock, SentLines
 from raftlog.cli.session import say
 from raftlog.errors import DeliveryFailed, InvalidRecord, RaftlogError, RecordTooLarge, UnknownPartition
 from raftlog.record.partitioner import murmur2
@@ -20,6 +22,8 @@ if TYPE_CHECKING:
 
 _KEYS_CHECKED: Final = 1_000
 """How many keys of an import are compared with the partitions that they would choose."""
+_BATCH_RECORDS_MIN: Final = 16
+"""A block with keys is sent in bulk only if it has this many records for each partition."""
 
 
 class Destination(NamedTuple):
@@ -49,6 +53,8 @@ class Upload:
         self._sent = SentLines()
         self._sampled_key_partitions: list[tuple[bytes, int]] = []
         self._was_sending = False
+        self._number = 0
+        """The line of the record that is being sent."""
 
     def run(self, reader: InputReader) -> None:
         """Send all records, and wait until they are acknowledged. An error says which ones were written."""
@@ -56,7 +62,7 @@ class Upload:
         lines = reader.records()
 
         try:
-            self._send_all(lines, reader)
+            self._send_all(self._single_records(lines, reader))
             if not self.count:
                 # Report a mistyped name even if the input is empty.
                 self._log.describe_topic(self._destination.topic)
@@ -87,11 +93,84 @@ class Upload:
             # Clear the flag before ``finally`` does, because ``_line_error`` flushes the producer. That may
             # block, and must not be reported as a blocked ``send``.
             progress.is_sending = False
-            raise self._line_error(BadLine if is_bad_line else type(error), error, reader.number) from error
+            raise self._line_error(BadLine if is_bad_line else type(error), error, self._number) from error
         finally:
             progress.is_sending = False
 
-    def _send_all(self, lines: Iterable[Line], reader: InputReader) -> None:
+    def _single_records(self, records: Iterable[Line | Block], reader: InputReader) -> Iterator[Line]:
+        """Send the blocks that can be sent in bulk, and yield all other records."""
+        for record in records:
+            if not isinstance(record, Block):
+                self._number = reader.number
+                yield record
+            elif not self._send_block(record):
+                lines = map(Line, record.keys or repeat(None), record.values, strict=False)
+                for self._number, line in zip(count(record.first_number), lines):
+                    yield line
+
+    def _send_block(self, block: Block) -> bool:
+        """Pass a whole block to the producer, or send nothing and return False.
+
+        A block with a record that might be rejected is left to ``send``, which shows the line to blame.
+        """
+        # Imported here, because importing the client would slow down the start of every command.
+        from raftlog.client.producer.accumulator import RECORD_OVERHEAD
+        from raftlog.record.rows import positions_by_partition
+
+        core = self._producer._core
+        destination = self._destination
+        values = block.values
+        keys = block.keys if destination.key is None else [destination.key] * len(values)
+        longest = max(map(len, values)) + max(map(len, keys or ()), default=0)
+        size = sum(map(len, values)) + sum(map(len, keys or ())) + RECORD_OVERHEAD * len(values)
+
+        # Wait for room first, because buffering the block cannot be interrupted. Flushing also raises the
+        # error of an earlier record that has failed.
+        if core.sender.failed.has_unreported() or not core.accumulator.has_room(size):
+            self._producer.flush()
+        route = core.route(destination.topic)
+        if route is None or size > core.config.buffer_bytes or not core.fits(destination.topic, longest):
+            return False
+        if keys is None and route.needs_keys:
+            return False
+
+        groups: Iterable[tuple[int | None, Sequence[int]]] = [(destination.partition, range(len(values)))]
+        if keys is not None and destination.partition is None:
+            partition_count = len(route.topic.partitions)
+            if len(values) < _BATCH_RECORDS_MIN * partition_count:
+                return False
+            groups = positions_by_partition(keys, route.partitioner, partition_count).items()
+
+        # After an interruption, the user resumes behind the lines that were sent, so those must have no gaps.
+        with postpone_interrupts():
+            self._send_groups(Block(values, keys, block.first_number), groups)
+        return True
+
+    def _send_groups(self, block: Block, groups: Iterable[tuple[int | None, Sequence[int]]]) -> None:
+        """Send a block. Each group has a partition, and the positions of its records in the block."""
+        progress = self._progress
+        destination = self._destination
+        sent = SentBlock(block.first_number)
+        self._number = block.first_number
+
+        progress.is_sending = True
+        for partition, positions in groups:
+            values = block.values
+            keys = block.keys
+            if len(positions) < len(values):
+                values = [values[at] for at in positions]
+                keys = keys and [keys[at] for at in positions]
+            delivery = progress.latest = self._producer.send_batch(
+                destination.topic, values, keys, partition, destination.timestamp_ms
+            )
+            sent.parts.append((positions, delivery))
+            self.count += len(values)
+        progress.is_sending = False
+
+        self._sent.add(block.first_number + len(block.values) - 1, sent)
+        self.empty_count += block.values.count(b"")
+
+    def _send_all(self, lines: Iterable[Line]) -> None:
         """Pass each record to the producer, without waiting for acknowledgements.
 
         A key, partition or timestamp from the command's options overrides that of the line.
@@ -112,7 +191,7 @@ class Upload:
             # ``send`` blocks while the producer's buffer is full. The flag lets the progress report and the
             # handling of Ctrl-C tell that it is in progress.
             progress.is_sending = True
-            progress.latest = producer.send(
+            delivery = progress.latest = producer.send(
                 destination.topic,
                 line.value,
                 key=line.key if destination.key is None else destination.key,
@@ -121,7 +200,7 @@ class Upload:
                 timestamp_ms=line.timestamp_ms if fixed_ms is None else fixed_ms,
             )
             self.count += 1
-            self._sent.add(reader.number, progress.latest)
+            self._sent.add(self._number, delivery)
             progress.is_sending = False
 
             self.empty_count += line.value == b""

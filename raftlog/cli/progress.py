@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Final, Self
 
 if TYPE_CHECKING:
-    from raftlog.client.producer.delivery import Delivery
+    from raftlog.client.producer.delivery import BatchDelivery, Delivery
 
 PATIENCE_S: Final = 3.0
 """The user is warned after this many seconds without an acknowledgement."""
@@ -35,12 +35,12 @@ class Progress:
         why: Callable[[], str],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self.latest: Delivery | None = None
+        self.latest: Delivery | BatchDelivery | None = None
         self.is_sending = False
         self._warn = say
         self._diagnose = why
         self._clock = clock
-        self._watched_delivery: Delivery | None = None
+        self._watched_delivery: Delivery | BatchDelivery | None = None
         self._watched_since = clock()
         self._has_warned = False
         self._stopped = threading.Event()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 
 import pytest
 
 from raftlog.cli.consume import Start, Where, parse_start
 from raftlog.cli.format import as_json, template, unescape
-from raftlog.cli.lines import Line, MissingSeparator, split_lines
+from raftlog.cli.lines import ByteLines, Line, MissingSeparator, split_lines
 from raftlog.errors import ConfigError
 from raftlog.record.types import Record
 
@@ -131,16 +132,17 @@ def test_parse_start_rejects_invalid_positions(text: str) -> None:
 
 
 def test_lines_become_records() -> None:
-    assert list(split_lines([b"a\n", b"\n", b"last"], None)) == [
+    assert list(split_lines(ByteLines(io.BytesIO(b"a\n\nlast")), None)) == [
         Line(None, b"a"),
         Line(None, b""),
         Line(None, b"last"),
     ]
-    assert list(split_lines([b"k:v:w\n", b":\n"], b":")) == [Line(b"k", b"v:w"), Line(b"", b"")]
+    lines = ByteLines(io.BytesIO(b"k:v:w\n:\n"))
+    assert list(split_lines(lines, b":")) == [Line(b"k", b"v:w"), Line(b"", b"")]
 
 
 def test_a_line_without_the_separator_is_named() -> None:
-    lines = split_lines([b"k:v\n", b"oops\xff\n"], b":")
+    lines = split_lines(ByteLines(io.BytesIO(b"k:v\noops\xff\n")), b":")
     assert next(lines) == Line(b"k", b"v")
     with pytest.raises(MissingSeparator, match=r"line 2 has no key separator ':'"):
         next(lines)
