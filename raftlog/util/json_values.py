@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterable
 from datetime import datetime
 from math import isfinite
+from types import NoneType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -32,6 +33,7 @@ _MASKED_SECRET: Final = b'"**********"'
 _checks_left: Final[WeakKeyDictionary[type, int]] = WeakKeyDictionary()
 """How many more values of each model to check."""
 _MAY_HOLD_BYTES: Final = frozenset({bytes, bytearray, memoryview, dict, list, tuple, set, frozenset})
+_NEEDS_CHECK: Final = _MAY_HOLD_BYTES | {NoneType}
 
 
 def is_model(value: object) -> bool:
@@ -112,6 +114,7 @@ def _from_numpy_time(value: Any) -> Any:
 
 
 _encode_plain: Final = msgspec.json.Encoder(enc_hook=to_plain).encode
+_pack_known_types: Final = msgspec.msgpack.Encoder(enc_hook=lambda _: None).encode
 
 
 def encode(value: Any, *, is_typed: bool = False) -> bytes:
@@ -141,10 +144,11 @@ def encode(value: Any, *, is_typed: bool = False) -> bytes:
 
     none_count = 0
     for part in parts:
-        if part is None:
-            none_count += 1
-        elif type(part) in _MAY_HOLD_BYTES:
-            may_hold_bytes = True
+        if type(part) in _NEEDS_CHECK:  # Most parts are strings or numbers, and take only this test.
+            if part is None:
+                none_count += 1
+            else:
+                may_hold_bytes = True
 
     try:
         data = _encode_plain(value)
@@ -155,12 +159,24 @@ def encode(value: Any, *, is_typed: bool = False) -> bytes:
         raise _error_with_field_path(error, value, encode_finite) from error
 
     # This search comes last, because the encoder has then ruled out a value that contains itself.
-    if may_hold_bytes and not is_typed:
+    if may_hold_bytes and not is_typed and _has_binary_marker(value):
         try:
             _check_no_bytes(value)
         except TypeError as error:
             raise _error_with_field_path(error, value, _check_no_bytes) from None
     return data
+
+
+def _has_binary_marker(value: Any) -> bool:
+    """Return whether the value may have bytes. This is much faster than searching it in Python.
+
+    MessagePack begins bytes with one of three markers. They also occur by chance, in numbers and in text.
+    """
+    try:
+        packed = _pack_known_types(value)
+    except OverflowError:  # MessagePack has no integers beyond 64 bits.
+        return True
+    return 0xC4 in packed or 0xC5 in packed or 0xC6 in packed
 
 
 def _check_no_bytes(value: Any) -> None:
