@@ -2,7 +2,7 @@
 
 A batch holds about 50 ms of work. A function that takes seconds per record therefore gets one record at a
 time, and any number of workers can be kept busy. With ``batch_size`` or ``threads``, a worker instead holds
-enough tasks for its running calls and for the next ones.
+as many tasks as ``ConcurrentPrefetch`` says.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
+from itertools import islice
 from typing import Any, Final
 
 from raftlog.client.admin.queues import QueueAdmin
@@ -33,6 +34,7 @@ from raftlog.processing.sources.retrying_source import RetryingSource
 from raftlog.processing.sources.skipped_tasks import SkippedTasks
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.processing.sources.task_results import send_task_results
+from raftlog.queues.concurrent_prefetch import OVERDUE_S, ConcurrentPrefetch
 from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskChunk, TaskReceiver
 from raftlog.queues.task import Task
@@ -63,6 +65,7 @@ class TaskSource:
         self._config = work.config
         self._calls = calls
         self._skipped = SkippedTasks(cluster, work)
+        self._prefetch = ConcurrentPrefetch(work.config.threads, work.config.batch_size or 1)
 
         self._pending: list[Item[Task]] = []
         """The tasks that are submitted but not yet collected."""
@@ -104,9 +107,10 @@ class TaskSource:
 
     async def take(self, *, is_stopping: bool) -> None:
         """Submit the tasks that have arrived, and ask for more if there is room."""
-        queue = self._queue
         receiver = self._receiver
         clock = asyncio.get_running_loop().time
+        if not self._calls.is_sequential and clock() > receiver.chunk_began_at + OVERDUE_S:
+            self._release_surplus()
         if self._requested_at is not None:
             # An earlier call has requested tasks. The callback ``on_arrival`` stays set until the response
             # comes.
@@ -125,30 +129,30 @@ class TaskSource:
             self._submit([self._waiting_to_run_alone.popleft()], may_wait=False)
 
         room = self._room()
-        if room > 0 and await queue.worker_within(POLL_S) is not None:
+        if room > 0 and await self._queue.worker_within(POLL_S) is not None:
             self._request_tasks(room)
 
     def _request_tasks(self, room: int) -> None:
         """Ask the queue for the next chunk of tasks, whose arrival wakes the loop."""
         receiver = self._receiver
-        clock = asyncio.get_running_loop().time
+        now = self._requested_at = asyncio.get_running_loop().time()
         # Update the estimate of the time per task, which sets ``receiver.room`` if the calls are made one
         # after another.
-        receiver.measure_task_duration(clock())
+        receiver.measure_task_duration(now)
         if not self._calls.is_sequential:
             receiver.room = min(room, CHUNK_MAX)
         # Skip the rest of the previous chunk, whose unsettled tasks were already released.
         receiver.chunk.at = len(receiver.chunk.tasks)
-        self._requested_at = clock()
         self._queue.settler.ask(receiver, self._calls.changed.set)
 
     def _room(self) -> int:
         """Return the number of tasks to ask for. For sequential calls, the receiver chooses the number."""
         config = self._config
         policy = self._calls.policy
+        running = self._calls.running
+        now = asyncio.get_running_loop().time()
         # While all calls fail, the tasks are better left to workers that may be healthy.
-        is_backing_off = asyncio.get_running_loop().time() < policy.new_records_at
-        if is_backing_off or len(policy.failing) >= _FAILING_TASKS_MAX:
+        if now < policy.new_records_at or len(policy.failing) >= _FAILING_TASKS_MAX:
             return 0
 
         active = self._active_items()
@@ -156,9 +160,23 @@ class TaskSource:
             return int(not active)
         if self._waiting_to_run_alone or any(item.record.failed for item in active):
             return 0
-        # Hold enough tasks for the running calls and for the next ones.
-        tasks_per_round = (config.batch_size or 1) * config.threads
-        return min(config.batch_records, 2 * tasks_per_round) - len(active)
+        count = self._prefetch.count_min
+        # Tasks must start at once under a rate limit, and cannot be released with at-most-once.
+        if config.rate_limit is None and config.semantics != "at-most-once":
+            count = self._prefetch.count(running.totals().records, running.busy_s(now))
+        return min(config.batch_records, count) - len(active)
+
+    def _release_surplus(self) -> None:
+        """Leave to other workers the tasks that were taken while the calls were much faster."""
+        waiting = filter(set(self._pending).__contains__, self._calls._queue)
+        if surplus := list(islice(waiting, self._prefetch.count_min, None)):
+            self._calls.discard(surplus)
+            self._release(surplus)
+
+    def _release(self, items: Sequence[Item[Task]]) -> None:
+        for item in items:
+            if not item.record.is_lost:
+                item.record.release()
 
     def _hand_back(self, item: Item[Any]) -> bool:
         """Release a failing task instead of retrying it, if this worker itself may be broken."""
@@ -169,8 +187,7 @@ class TaskSource:
         ):
             return False
         item.is_discarded = True
-        if not task.is_lost:
-            task.release()
+        self._release([item])
         self._calls.changed.set()
         return True
 
@@ -273,9 +290,7 @@ class TaskSource:
 
     async def give_back(self, left: Sequence[Item[Task]], pause_s: float) -> None:
         """Release the tasks that this worker still holds, then sleep for ``pause_s`` seconds."""
-        for item in left:
-            if not item.record.is_lost:
-                item.record.release()
+        self._release(left)
         await asyncio.sleep(pause_s)
 
     async def is_over(self) -> bool:
