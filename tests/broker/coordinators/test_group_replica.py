@@ -23,6 +23,7 @@ from raftlog.errors import (
     from_wire,
 )
 from raftlog.net.rpc import (
+    LEAVE_EPOCH,
     DeleteGroupRequest,
     DeleteOffsetsRequest,
     DeleteTopicRequest,
@@ -381,6 +382,37 @@ def test_fifty_members_share_five_hundred_partitions() -> None:
         assert len(beats) <= 5 * 50, (
             "a member should need at most five heartbeats on average to get its full assignment"
         )
+
+
+def test_a_large_group_wakes_only_the_members_whose_partitions_change() -> None:
+    with CoordinatedWorld(brokers=1, partitions=40, config=BrokerConfig(internal_partitions=1)) as world:
+        leaver, *members = [Member(world, f"member-{number:02}") for number in range(40)]
+        connection = world.connection(world.leader_at(world.group_place))
+        beats: list[str] = []
+
+        async def run(member: Member) -> None:
+            while True:
+                request = world.heartbeat_request(member.name, member.epoch, member.revision, wait_ms=2_000)
+                answer, _ = await connection.call(request, timeout=TIMEOUT_S)
+                member.take(answer)
+                beats.append(member.name)
+
+        leaving, *tasks = [world.loop.run_as(RAW, run(member)) for member in (leaver, *members)]
+        world.until(lambda: all(len(member.assigned) == 1 for member in (leaver, *members)))
+        world.loop.run_for(0.5)
+        leaving.cancel()
+        beats.clear()
+
+        world.call(connection, world.heartbeat_request(leaver.name, LEAVE_EPOCH))
+        world.loop.run_for(0.1)
+        assert sorted(partition for member in members for partition in member.assigned) == [*range(40)]
+        assert len(beats) == 1
+
+        world.loop.run_for(2.5)
+        assert row_of(world).state == "stable"
+        assert not any(task.done() for task in tasks)
+        for task in tasks:
+            task.cancel()
 
 
 # -- offsets -------------------------------------------------------------------------------------------------
