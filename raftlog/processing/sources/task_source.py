@@ -199,7 +199,6 @@ class TaskSource:
     async def _receive(self) -> None:
         """Submit the chunk of tasks that has arrived, or raise the error that has arrived instead."""
         receiver = self._receiver
-        calls = self._calls
         error = receiver.error
         receiver.error = None
         if error is not None:
@@ -207,7 +206,6 @@ class TaskSource:
         chunk = receiver.chunk
         receiver.chunk_began_at = asyncio.get_running_loop().time()
         chunk.tasks = [task for task in chunk.tasks if not task.is_lost]
-
         items = [Item(task) for task in chunk.tasks]
         if not items:
             return
@@ -217,7 +215,7 @@ class TaskSource:
             for task in chunk:
                 task.done()
             await self._queue.flush()
-        elif calls.is_sequential:
+        elif self._calls.is_sequential:
             # The calls run one after another, so each claims its task only when it begins. If one is slow,
             # the tasks behind it can still go to other workers.
             self._claim_before_each_call(chunk, items)
@@ -225,10 +223,11 @@ class TaskSource:
             # Count the whole chunk as started, so that the worker takes none of its tasks back.
             chunk.at = len(chunk.tasks)
             # A task that has failed before may have killed a worker, so it waits until it can run alone.
-            items = self._hold_back_failed(items)
+            self._waiting_to_run_alone.extend(item for item in items if item.record.failed)
+            items = [item for item in items if not item.record.failed]
 
         self._work.note_step("polled")
-        self._submit(items, may_wait=not calls.is_sequential)
+        self._submit(items, may_wait=not self._calls.is_sequential)
 
     def _claim_before_each_call(self, chunk: TaskChunk, items: list[Item[Task]]) -> None:
         """Make each call first claim its task from the chunk, and be skipped if the chunk has none left.
@@ -239,14 +238,6 @@ class TaskSource:
         self._calls.may_begin = lambda: next(unstarted, None) is not None
         for item in items:
             item.needs_permit = True
-
-    def _hold_back_failed(self, items: list[Item[Task]]) -> list[Item[Task]]:
-        """Hold back the tasks that have failed before, and return the others.
-
-        Such a task may have killed a worker, so it waits until it can run alone.
-        """
-        self._waiting_to_run_alone.extend(item for item in items if item.record.failed)
-        return [item for item in items if not item.record.failed]
 
     def _submit(self, items: list[Item[Task]], *, may_wait: bool) -> None:
         self._pending += items
@@ -275,11 +266,10 @@ class TaskSource:
 
     def finish_in_transaction(self, producer: Producer, done: Sequence[Item[Task]]) -> None:
         """Finish these tasks as part of the producer's open transaction."""
-        queue = self._queue
+        settler = self._queue.settler
         tasks = [item.record for item in done]
-        producer._manager.finish(
-            queue.settler.owner, queue.settler.in_transaction(tasks), partial(queue.settler.committed, tasks)
-        )
+        on_commit = partial(settler.committed, tasks)
+        producer._manager.finish(settler.owner, settler.in_transaction(tasks), on_commit)
 
     async def finish(self, done: Sequence[Item[Task]]) -> None:
         """Acknowledge the tasks in at-least-once mode. In the other modes they are already finished."""
