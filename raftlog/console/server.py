@@ -36,6 +36,7 @@ from raftlog.console import (
     topics,
     transactions,
 )
+from raftlog.console.actions import groups as resets
 from raftlog.console.deployment_watcher import DeploymentWatcher
 from raftlog.console.guard import add_headers, guard
 from raftlog.console.sampler import Sampler
@@ -57,6 +58,7 @@ PAGES: Final = (
     access,
     archive,
     action_routes,
+    resets,
 )
 """The modules that serve the API of the pages. Each module defines ``routes``.
 

@@ -1,11 +1,10 @@
 // Renders one record: its row in the list, and its details when the row is expanded.
 
 import { bytesOf, hexLines, hexOf, readable, tree, visible } from "./content.js";
-import { button } from "./controls.js";
 import { h, update } from "./dom.js";
 import { bytes, count, zoneAt } from "./format.js";
 import { parseJson } from "./json.js";
-import { asTyped, patternOf, sendAgain, sendRecord } from "./send.js";
+import { patternOf, sendButtons } from "./send.js";
 
 const LINE = 300;
 const BEFORE_MATCH = 24;
@@ -116,14 +115,6 @@ export const headerList = (headers = []) =>
     h("dt", {}, visible(name)),
     h("dd", {}, value ? (value.text === undefined ? hexOf(bytesOf(value)) : h("bdi", {}, visible(value.text))) : h("span", { class: "none" }, "no value")),
   ])));
-
-function sendButtons(page, row, shown) {
-  const typed = asTyped(shown);
-  return [
-    button("Send again…", () => sendAgain(page.view, page.topic, row), { class: "small" }),
-    typed && button("Edit a copy…", () => sendRecord(page.view, page.topic, () => page.sent(), typed), { class: "small" }),
-  ];
-}
 
 function batchOf(batch) {
   const records = batch.records === 1 ? "1 record" : `${count(batch.records)} records`;

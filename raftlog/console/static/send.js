@@ -2,6 +2,7 @@
 
 import { act, check, field, reveal, row, text } from "./action.js";
 import { bytesOf, hexOf } from "./content.js";
+import { button } from "./controls.js";
 import { h } from "./dom.js";
 
 const EDITED_MAX = 64_000;
@@ -54,4 +55,13 @@ export function sendAgain(view, topic, { partition, offset }) {
     fields: [field("Destination topic", text("to", { value: topic, required: true }))],
     wish: ({ to }) => ({ topic, partition: `${partition}`, offset: `${offset}`, to: to.trim() }),
   });
+}
+
+/** Creates the buttons that send a copy of a record. `page` is the Page from pages/records.js. */
+export function sendButtons(page, row, shown) {
+  const typed = asTyped(shown);
+  return [
+    button("Send again…", () => sendAgain(page.view, page.topic, row), { class: "small" }),
+    typed && button("Edit a copy…", () => sendRecord(page.view, page.topic, () => page.sent(), typed), { class: "small" }),
+  ];
 }

@@ -1,9 +1,9 @@
 // The Tasks page of a queue: lists the unfinished tasks, and looks up any task by its id.
 
-import { act } from "../action.js";
 import { button, command, state } from "../controls.js";
 import { h } from "../dom.js";
 import { count, duration } from "../format.js";
+import { taskDialogs } from "../queue_forms.js";
 import { timeOf } from "../record.js";
 import { table } from "../table.js";
 import { isWhole, LIST_MS, pager, preview, showDetails } from "../task.js";
@@ -14,16 +14,14 @@ const UNFINISHED = ["waiting", "running", "delayed"];
 export function open(view) {
   const { topic, group = "workers" } = view.query;
   view.title(`Tasks in ${topic}`);
-  const change = (action, title, does, task) => () =>
-    act(view, { action, title: `${title} task ${task}?`, does, wish: () => ({ topic, group, task }), done: refresh });
-  const remove = (id) => change("remove-task", "Remove", "Remove the task", id);
+  const { remove, revive, repeat } = taskDialogs(view, topic, group, () => refresh());
   const show = (id) => showDetails(view, {
     path: "task", query: { topic, group, id }, title: `Task ${id}`, facts,
     shows: command("raftlog tasks show", [topic, id], group === "workers" ? [] : [["--group", group]]),
     actions: (task) => [
       (UNFINISHED.includes(task.state) || task.letter) && ["Remove…", remove(id)],
-      task.letter && ["Revive…", change("retry-task", "Revive", "Revive the task", id)],
-      !UNFINISHED.includes(task.state) && task.state !== "failed" && ["Run again…", change("retry-task", "Repeat", "Run again", id)],
+      task.letter && ["Revive…", revive(id)],
+      !UNFINISHED.includes(task.state) && task.state !== "failed" && ["Run again…", repeat(id)],
     ].filter(Boolean),
   });
   const columns = [

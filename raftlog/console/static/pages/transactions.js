@@ -1,10 +1,10 @@
 // The Transactions page: the open transactions and their ages. An open transaction blocks read_committed consumers.
 
-import { act } from "../action.js";
-import { button, state } from "../controls.js";
+import { state } from "../controls.js";
 import { h } from "../dom.js";
 import { count, counted, duration, time } from "../format.js";
 import { List, table } from "../table.js";
+import { abortButton, abortOf } from "../transaction_forms.js";
 
 export function open(view) {
   const { topic } = view.query;
@@ -40,11 +40,6 @@ const columns = (view, refresh) => [
 
 const some = (names) => names.slice(0, 4).join(", ") + (names.length > 4 ? ` and ${names.length - 4} more` : "") || "–";
 
-function abortButton(view, refresh, what, wish) {
-  const ask = () => act(view, { action: "abort-transaction", title: `Abort ${what}?`, does: "Abort the transaction", wish: () => wish, done: refresh });
-  return button("Abort…", ask, { class: "small" });
-}
-
 // -- in one topic --------------------------------------------------------------------------------------------
 
 function openTopic(view, topic) {
@@ -70,5 +65,3 @@ function openTopic(view, topic) {
     );
   });
 }
-
-const abortOf = (topic, { id, partition, producer_id, epoch }) => (id === null ? { topic, partition, producer_id, epoch } : { id });
