@@ -294,6 +294,13 @@ class LocalCluster:
             for log in list(self._logs):
                 closing.callback(log.close)
 
+    def _start_empty(self) -> None:
+        """Replace the cluster with a new one, unless its data directory is the user's."""
+        if self._is_data_dir_temporary:
+            self.stop()
+            self.data_dir.mkdir(mode=0o700)
+            self.start()
+
     def _stop_brokers(self) -> None:
         try:
             if self._loop is not None and self._thread is not None:

@@ -3,7 +3,8 @@
 - ``raftlog_cluster``: a :class:`raftlog.testing.LocalCluster` with one broker, shared by the tests of a
   module.
 - ``raftlog_log``: that cluster's Log.
-- ``raftlog_connected``: the same Log, with ``raftlog.connect()`` and ``raftlog.start()`` redirected to it.
+- ``raftlog_connected``: a Log of the emptied cluster, to which ``raftlog.connect()`` and ``raftlog.start()``
+  are redirected.
 - ``raftlog_topic``: a topic name that is unique to the test. The test must create the topic.
 """
 
@@ -31,8 +32,10 @@ def raftlog_cluster() -> Iterator[LocalCluster]:
 
 
 @pytest.fixture
-def raftlog_log(raftlog_cluster: LocalCluster) -> Log:
+def raftlog_log(raftlog_cluster: LocalCluster, request: pytest.FixtureRequest) -> Log:
     """Provide a Log connected to ``raftlog_cluster``."""
+    if "raftlog_connected" in request.fixturenames:
+        request.getfixturevalue("raftlog_connected")  # Emptying the cluster later would close the Log.
     return raftlog_cluster.log
 
 
@@ -45,13 +48,14 @@ def raftlog_topic(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def raftlog_connected(raftlog_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> Log:
-    """Provide the same Log as ``raftlog_log``, and redirect the code under test to its cluster.
+    """Empty ``raftlog_cluster``, redirect the code under test to it, and provide the Log of ``raftlog_log``.
 
     Until the test ends, ``raftlog.connect()``, ``raftlog.start()`` and their ``raftlog.aio`` versions connect
     to that cluster, whatever their arguments. As with a real cluster, each call returns a separate Log.
     """
     from raftlog.api import connect
 
+    raftlog_cluster._start_empty()
     monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "connect", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "find_as_user", lambda *_, **__: raftlog_cluster.bootstrap)

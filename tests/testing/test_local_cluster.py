@@ -26,8 +26,10 @@ def test_the_fixture_gives_a_log(raftlog_cluster: LocalCluster, raftlog_log: raf
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_code_under_test_can_connect_by_itself(
-    raftlog_connected: raftlog.Log, raftlog_topic: str, number: int
+    raftlog_log: raftlog.Log, raftlog_connected: raftlog.Log, raftlog_topic: str, number: int
 ) -> None:
+    assert raftlog_connected.topics() == []
+    assert raftlog_log is raftlog_connected
     raftlog.connect("any").create_topic(raftlog_topic)
     with raftlog.start(ephemeral=True).producer() as producer:
         # Closing a Log elsewhere in the code under test must not break this producer.
