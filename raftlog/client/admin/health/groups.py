@@ -277,7 +277,7 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
     # A group that is ahead in a replay waits for a slower input on purpose, so more consumers would not help.
     elif farthest is not None and (advice := _advice_if_ahead_in_replay(worst, farthest.partition)):
         do = f"{advice}; see {inspect_command}"
-    elif worst.uncommitted:
+    elif worst.uncommitted and worst.processor is None:  # A processor commits by itself.
         # In partitions without a committed offset, the lag counts from the first record. ``doubt`` is a
         # remark that says so, such as "not committed".
         what += f" ({worst.doubt})"
