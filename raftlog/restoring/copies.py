@@ -20,6 +20,7 @@ from raftlog.record.codec import encode_batch
 from raftlog.record.pipeline_layout import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
+from raftlog.util.callbacks import call_not_async
 from raftlog.util.commands import shell_command
 
 PARALLEL_PARTITIONS: Final = 8
@@ -224,7 +225,7 @@ async def copy_records(
         nonlocal copied
         copied += more
         if on_progress is not None:
-            on_progress(copied, total)
+            call_not_async("on_progress", on_progress, copied, total)
 
     pairs: list[tuple[PartitionCopy, PartitionView]] = []
     for topic in topics:

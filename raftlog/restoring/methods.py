@@ -7,6 +7,7 @@ from datetime import datetime
 
 from raftlog.client.admin.methods import ClusterMethods, OfCluster
 from raftlog.restoring.results import OnProgress, RestoredTopic, RewoundGroup
+from raftlog.util.callbacks import check_not_async
 from raftlog.util.commands import errors_for_cluster
 
 log = logging.getLogger("raftlog.client")
@@ -32,6 +33,7 @@ class RestoreMethods(ClusterMethods):
             if not dry_run:
                 for warning in plan.describe().warnings:
                     log.warning("restoring topic %s: %s", name, warning)
+                check_not_async("on_progress", on_progress)
                 await plan.run(on_progress)
         return plan.describe()
 
@@ -51,6 +53,7 @@ class RestoreMethods(ClusterMethods):
             if not dry_run:
                 for warning in plan.describe().warnings:
                     log.warning("rewinding group %s: %s", group, warning)
+                check_not_async("on_progress", on_progress)
                 await plan.run(on_progress)
         return plan.describe()
 

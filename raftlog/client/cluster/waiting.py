@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
 
 from raftlog.client.cluster.inbox import acquire_within
+from raftlog.util.clock import monotonic
 from raftlog.util.futures import resolve
 
 Call: TypeAlias = Callable[[], object]
@@ -92,7 +92,7 @@ class Deadline:
 
     __slots__ = ("_clock", "_expires_at", "_timeout")
 
-    def __init__(self, timeout: float | None, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, timeout: float | None, clock: Callable[[], float] = monotonic) -> None:
         self._clock = clock
         self._timeout = timeout
         self._expires_at = None if timeout is None else clock() + timeout

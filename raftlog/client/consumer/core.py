@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import importlib
 import logging
-import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -50,6 +49,7 @@ from raftlog.record.codec import decode_batch
 from raftlog.record.lazy_records import LazyRecords, join_batches
 from raftlog.record.losses import recovery_advice
 from raftlog.record.types import Record, TopicPartition
+from raftlog.util.clock import monotonic
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ class ConsumerCore:
         topics: Sequence[str],
         loop: asyncio.AbstractEventLoop,
         call_soon: Callable[..., object],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
     ) -> None:
         if bool(topics) == bool(config.assign):
             raise ConfigError("a consumer needs either topics or assign=, but not both")

@@ -37,6 +37,7 @@ from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, ConcurrentUse
 from raftlog.record.types import Record, TopicPartition
 from raftlog.record.value_types import ValueT
+from raftlog.util.callbacks import call_not_async, check_not_async
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -86,6 +87,9 @@ def exclusive(
     return decorate
 
 
+_ASYNC_HINT = "use a consumer of raftlog.aio, which awaits its callbacks"
+
+
 class Consumer(Handle, Generic[ValueT]):
     """Reads records from topics. Created by :meth:`raftlog.Log.consumer`.
 
@@ -108,6 +112,8 @@ class Consumer(Handle, Generic[ValueT]):
         topics: Sequence[str],
         config: ConsumerConfig,
     ) -> None:
+        for name in ("on_assigned", "on_revoked", "on_lost"):
+            check_not_async(name, getattr(config, name), _ASYNC_HINT)
         super().__init__("consumer")
         self._owner = owner  # keep the Log alive: it closes its connections when garbage-collected
         io = self._io = client.io
@@ -280,7 +286,7 @@ class Consumer(Handle, Generic[ValueT]):
         """
         match action:
             case Callback():
-                return action()
+                return call_not_async("a blocking consumer's callback", action, hint=_ASYNC_HINT)
             case Wait():
                 # Even an endless wait gets a long timeout, so that it can never block Ctrl-C indefinitely.
                 timeout = WAIT_SLICE_S if action.timeout is None else action.timeout
@@ -588,6 +594,12 @@ class Records(Iteration, Iterator[Record]):
                 partition.cursor = index + 1
                 return record
             self._wait()
+
+    def send(self, _value: object, /) -> Record:
+        """Return the next record. Ray resumes a generator task with this method, also inside ``yield
+        from``.
+        """
+        return next(self)
 
     def _wait(self) -> None:
         """Wait for the next records.
