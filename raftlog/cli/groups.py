@@ -504,6 +504,14 @@ def rewind(
             help=f"Restore the state and the offsets of this point: {POINT_HELP}.",
         ),
     ] = None,
+    outputs: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--output",
+            metavar="TOPIC",
+            help="With --to earliest, also empty this output topic. Repeat the option for several topics.",
+        ),
+    ] = None,
     cluster: ClusterOption = "default",
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
@@ -520,6 +528,8 @@ def rewind(
     """
     from raftlog.restoring.empty_rewind import EmptyRewind
 
+    if outputs and to != "earliest":
+        raise ConfigError("--output needs --to earliest, which writes all results again")
     if point is not None and to is None:
         with connected(ctx, cluster) as log:
             _warn_of_late_replay(log, group)
@@ -537,11 +547,22 @@ def rewind(
         typer.echo(f"rewinding to the first records at or after {say_time(target)}", err=True)
 
     with connected(ctx, cluster) as log:
-        plan = log._call(EmptyRewind.plan(log._connected().cluster, group))
-        _warn_of_rewind_effects(log, group, to)
+        plan = log._call(EmptyRewind.plan(log._connected().cluster, group, outputs or ()))
+        for output in plan.outputs:
+            readers = ", ".join(map(visible, output.readers)) or "none"
+            say(f"topic {output.name} loses its {output.records:,} records; groups that read it: {readers}")
+        if plan.outputs:
+            _warn_of_late_replay(log, group)
+        elif plan.has_state or to != "current":
+            _warn_of_rewind_effects(log, group, to)
 
         if not yes:
-            ask(f"Delete all state of group {group}, and move its offsets?")
+            deleted = ["all state"] * plan.has_state + ["these outputs"] * bool(plan.outputs)
+            ask(
+                f"Delete {' and '.join(deleted)} of group {group}, and move its offsets?"
+                if deleted
+                else f"Move the offsets of group {group}?"
+            )
         # ``with_restore_point`` passes the keyword ``require_point``, which the lambda forwards.
         offsets = with_restore_point(lambda **keywords: log._call(plan.run(target, **keywords)), asks=not yes)
     _print_offsets(offsets, as_json=False)

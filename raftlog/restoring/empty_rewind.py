@@ -1,7 +1,8 @@
 """Rewinds a pipeline to other offsets with empty state, which needs no archive.
 
 A pipeline with ``regroup`` is rewound as a whole. Only the offsets in its original sources move, and its
-internal topics are emptied like its state.
+internal topics are emptied like its state. A processor with ``order="none"`` or ``"key"`` has its position in
+a task queue, which is reset.
 
 The steps cannot be one transaction. The rewind therefore first checks that it may take all of them, and marks
 the offsets until it has finished (see :mod:`raftlog.processing.stored_state.rewind_marker`).
@@ -18,15 +19,18 @@ from typing import Final, Literal, Self
 
 from raftlog.client.admin.groups import ResetTo
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import Offset, PartitionName, to_certain_ms
 from raftlog.client.work.dead_letters import replication_factor_like
-from raftlog.errors import ConfigError, TopicExists, UnknownTopic
+from raftlog.client.work.retries import RETRY_TOPIC_PREFIX
+from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, TopicExists, UnknownTopic
 from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
 from raftlog.processing.growth.marker import describe, move_in
 from raftlog.processing.planning.internal_topics import Offsets, first_block, has_records, offsets_at
 from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind
+from raftlog.record.mirror_notes import mirrored_topic
 from raftlog.record.pipeline_layout import (
     PipelineLayout,
     internal_topic_of,
@@ -35,7 +39,9 @@ from raftlog.record.pipeline_layout import (
     state_topic_of,
 )
 from raftlog.record.types import TopicPartition
+from raftlog.restoring.outputs import check_can_be_written_again, describe_output
 from raftlog.restoring.positions import progress_now
+from raftlog.restoring.results import EmptiedTopic, RewoundGroup
 from raftlog.restoring.rewind import Rewind
 from raftlog.restoring.target import Target
 from raftlog.stateful import FOREVER
@@ -51,23 +57,83 @@ class EmptyRewind(Rewind):
 
     _unfinished_destination: str | None = None
     """The destination of an earlier rewind that was interrupted, or None if there is none."""
+    _queues: list[QueueDescription]
+    """The task queues through which the group reads its sources."""
+    _sources: set[str]
+    outputs: tuple[EmptiedTopic, ...] = ()
+    """The output topics that the rewind empties."""
 
     @classmethod
-    async def plan(cls, cluster: ClusterClient, group: str) -> Self:
+    async def plan(cls, cluster: ClusterClient, group: str, outputs: Iterable[str] = ()) -> Self:
         """Find the pipeline's groups and topics.
 
         Raises:
-            ConfigError: The group has neither state nor stages, or is only one stage of a pipeline.
+            UnknownGroup, UnknownTopic: The group or one of ``outputs`` does not exist.
+            ConfigError: The group is a mirror or only one stage of a pipeline, or cannot write ``outputs``
+                again.
         """
-        self = cls(await Target.without_archive(cluster), group)
+        target = await Target.without_archive(cluster)
+        self = cls(target, group)
+        if mirrored_topic(group):
+            raise ConfigError(f"cannot rewind group {group!r}, because it holds the position of a mirror")
         await self._find_unfinished_rewind()
-        if not self._layout.topics and self._unfinished_destination is None:
-            raise ConfigError(
-                f"group {group!r} has no state to rewind, because the topic {state_topic_of(group)!r} does "
-                "not exist",
-                hint=f"to move only its offsets, use {self._target.command('raftlog groups reset')}",
-            )
+        await self._find_sources()
+        if not (self._sources or self._layout.topics or group in await target.admin.groups()):
+            raise await target.admin._unknown_group_error(group)
+
+        names = list(dict.fromkeys(outputs))
+        if read := sorted({*self._sources, *self._layout.topics}.intersection(names)):
+            raise ConfigError(f"cannot empty {read[0]!r} as an output, because group {group!r} reads it")
+        self.outputs = tuple([await describe_output(target, name) for name in names])
+        if names:
+            await check_can_be_written_again(target, group, self._sources)
         return self
+
+    @property
+    def has_state(self) -> bool:
+        """Whether the pipeline has topics of its own, or may have lost them in an interrupted rewind."""
+        return bool(self._layout.topics) or self._unfinished_destination is not None
+
+    async def _find_sources(self) -> None:
+        self._queues = [
+            queue
+            for queue in await self._target.admin.describe_queues()
+            if queue.group in self._layout.groups
+            and not queue.topic.startswith(RETRY_TOPIC_PREFIX)
+            and pipeline_of(queue.topic) != self._group
+        ]
+        read = {place.topic for group in self._layout.groups for place in await self._position_of(group)}
+        self._sources = {topic for topic in read if pipeline_of(topic) != self._group}
+        self._sources.update(queue.topic for queue in self._queues)
+
+    async def check_no_point_is_named_earliest(self) -> None:
+        """Raise ConfigError if "earliest" could also mean a restore point."""
+        with suppress(PermissionDenied):  # This user could not rewind to a point.
+            if "earliest" in (await self._target.admin.describe_points()).marks:
+                start = self._target.command("raftlog groups rewind", self._group, to="earliest")
+                raise ConfigError(
+                    "'earliest' is also the name of a restore point",
+                    hint=f"pass that point's number, or start from the first record with {start}",
+                )
+
+    async def describe(self) -> RewoundGroup:
+        """Describe a rewind to the earliest records."""
+        offsets = Offsets()
+        for source in sorted(self._sources):
+            offsets |= await offsets_at(self._target.cluster, source, OFFSET_EARLIEST)
+        return RewoundGroup(
+            name=self._group,
+            cut=None,
+            point="earliest",
+            topics=dict.fromkeys(self._layout.topics, 0),
+            deleted=[],
+            offsets=offsets,
+            outputs={},
+            undo=None,
+            warnings=[],
+            is_resumed=self._unfinished_destination is not None,
+            emptied=self.outputs,
+        )
 
     async def _find_unfinished_rewind(self) -> None:
         """Look for the marker of an interrupted rewind, and for stages that have lost their topic in it."""
@@ -93,7 +159,12 @@ class EmptyRewind(Rewind):
             PermissionDenied: The user may not take one of the steps. Nothing was changed.
         """
         layout = self._layout
+        if self.outputs and to != "earliest":
+            raise ConfigError(
+                "outputs can be emptied only by a rewind to earliest, which writes all of them again"
+            )
         await self._check_stopped(layout.groups)
+        await self._check_queues_can_move(to)
         positions = {group: await self._position_of(group) for group in layout.groups}
         # With "current", the offsets stay, so an internal topic must be kept if it still has unprocessed
         # records.
@@ -103,18 +174,48 @@ class EmptyRewind(Rewind):
         # The steps cannot be one transaction, so check all permissions before changing anything. The first
         # group needs no check, because its commit is the first change.
         emptied = [name for name in layout.topics if name in self._target.topics and name not in kept_topics]
-        await self._check_may_empty(emptied)
-        await self._check_may_commit(list(new_offsets)[1:])
+        await self._check_may_empty([*emptied, *(output.name for output in self.outputs)])
+        await self._check_may_commit(list(new_offsets)[0 if self.outputs else 1 :])
 
-        # Commit the offsets with a marker that stops workers, empty the topics, and then commit them without
-        # it.
-        await self._commit_with_marker(new_offsets, to, require_point=require_point)
-        await self._empty_all(emptied, positions, kept_topics)
-        for group, offsets in new_offsets.items():
-            await self._target.admin._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
+        # If the outputs came last, an interruption would let the workers add to the old results.
+        for output in self.outputs:
+            await self._empty_topic(output.name, 0, require_point=require_point)
+
+        admin = self._target.admin
+        if self.has_state:
+            # Commit the offsets with a marker that stops workers, empty the topics, and then commit them
+            # without it.
+            await self._commit_with_marker(new_offsets, to, require_point=require_point)
+            await self._empty_all(emptied, positions, kept_topics)
+            for group, offsets in new_offsets.items():
+                await admin._commit(group, dict(offsets.items()), CALL_TIMEOUT_S)
+        else:
+            for group, offsets in new_offsets.items():
+                await admin._move_offsets(group, offsets, CALL_TIMEOUT_S, require_point=require_point)
 
         self._warn_of_deleted_topics()
-        return {place: offset for offsets in new_offsets.values() for place, offset in offsets.items()}
+        moved = {place: offset for offsets in new_offsets.values() for place, offset in offsets.items()}
+        if to in ("earliest", "latest"):
+            for queue in self._queues:
+                await admin.reset_queue(queue.topic, to, queue.group, require_point=require_point)
+                moved |= await self._new_offsets({TopicPartition(queue.topic, 0): 0}, to)
+        return moved
+
+    async def _check_queues_can_move(self, to: ResetTo | Literal["current"]) -> None:
+        await self._find_sources()  # A worker may have started since the rewind was planned.
+        for queue in self._queues:
+            if to not in ("earliest", "latest", "current"):
+                raise ConfigError(
+                    f"cannot rewind group {queue.group!r} to a time, because it reads {queue.topic!r} "
+                    "as a task queue",
+                    hint="rewind it to earliest",
+                )
+            if queue.workers or queue.running:
+                raise GroupNotEmpty(
+                    f"group {queue.group!r} has workers",
+                    members=list(queue.workers),
+                    hint="stop its workers or its deployment, and repeat the command",
+                )
 
     async def _new_offsets_by_group(
         self, positions: dict[str, Offsets], to: ResetTo | Literal["current"]
@@ -305,7 +406,7 @@ class EmptyRewind(Rewind):
         own_topics = [name for name in (*sources, state_topic_of(group)) if name in topics and not kept]
         return max((len(topics[name].partitions) for name in plain_sources or own_topics), default=0)
 
-    async def _empty_topic(self, name: str, partitions: int) -> None:
+    async def _empty_topic(self, name: str, partitions: int, *, require_point: bool = False) -> None:
         """Empty a topic by deleting and recreating it.
 
         The pipeline's workers could recreate the topic instead, but it would lose its settings, and the
@@ -314,7 +415,7 @@ class EmptyRewind(Rewind):
         admin = self._target.admin
         row = self._target.topics[name]
         replicas = await replication_factor_like(self._target.cluster, [name])
-        await admin.delete_topic(name)
+        await admin.delete_topic(name, require_point=require_point)
         await admin.create_topic(name, partitions or len(row.partitions), replicas, row.config)
 
 

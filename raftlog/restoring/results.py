@@ -33,12 +33,22 @@ class RestoredTopic(Description, frozen=True):
     """Whether an earlier call has already begun this restore."""
 
 
+class EmptiedTopic(Description, frozen=True):
+    """An output topic that :meth:`raftlog.Log.rewind_group` empties."""
+
+    name: str
+    records: int
+    """The number of records that the topic had."""
+    readers: list[str]
+    """The groups and queues that had a position in the topic."""
+
+
 class RewoundGroup(Description, frozen=True):
     """The plan or the result of :meth:`raftlog.Log.rewind_group`."""
 
     name: str
-    cut: int
-    """The number of the restore point."""
+    cut: int | None
+    """The number of the restore point, or None for a rewind to "earliest"."""
     point: str
     """A description of the restore point for users, with its number, names and time."""
     topics: dict[str, int]
@@ -56,3 +66,5 @@ class RewoundGroup(Description, frozen=True):
     warnings: list[str]
     is_resumed: bool
     """Whether an earlier call has already begun this rewind."""
+    emptied: tuple[EmptiedTopic, ...] = ()
+    """The topics that the argument ``outputs`` has named."""

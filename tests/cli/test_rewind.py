@@ -55,10 +55,32 @@ def test_a_drained_pipeline_is_rewound(run, cluster, to, have_offsets_expired, t
     assert log.describe_topic(f"{pipeline.group}.state").config["max_message_bytes"] == 2_000_000
 
 
+@pytest.mark.parametrize("order", ["partition", "none"])
+def test_the_command_shows_an_output_before_it_empties_it(run, cluster, order):
+    log, (source, sink) = cluster.log, (f"{name}-{order}" for name in ("words", "loud"))
+    for topic in (source, sink):
+        log.create_topic(topic)
+    with log.producer() as producer:
+        producer.send_batch(source, [b"a", b"b"])
+    log.commit_offsets(f"reader-{order}", {(sink, 0): 0})
+
+    def process():
+        log.process(source, sink, order, lambda record: record.value, order=order, until="end").wait()
+
+    process()
+    rewind = ("groups", "rewind", order, "--to", "earliest", "--output", sink)
+    assert f"loses its 2 records; groups that read it: reader-{order}" in run(*rewind, input="n\n").stderr
+    assert log.describe_topic(sink).partitions[0].records == 2
+    assert run(*rewind, input="y\n").exit_code == 0
+    assert log.describe_topic(sink).partitions[0].records == 0
+    process()
+    assert log.describe_topic(sink).partitions[0].records == 2
+
+
 def test_nothing_changes_while_a_worker_runs_or_without_confirmation(run, cluster):
     log, pipeline = cluster.log, Pipeline(cluster.log)
     rewind = ("groups", "rewind", pipeline.group, "--to", "earliest")
-    assert "has no state to rewind" in run(*rewind).stderr
+    assert "there is no group" in run(*rewind).stderr
     pipeline.write(0)
     with log.process(pipeline.sources, None, pipeline.group, lambda *_: None, state=State()) as processing:
         until("both records are processed", lambda: processing.stats.records_in == 2)

@@ -279,6 +279,10 @@ class Operator(ABC):
         """
         return False
 
+    def open_windows(self, part: PartitionState) -> Iterable[tuple[int, int]]:
+        """Return the start and the end of each window that has not closed."""
+        return ()
+
     def note_behind(self, part: PartitionState, at: int, *, is_late: bool) -> None:
         """Count a record whose time ``at`` is behind the watermark, so that a report can name the lateness
         that it needed. The record has not advanced the watermark yet.

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftlog.client.work.work import Work
+from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, place_of
@@ -310,6 +311,20 @@ class TimeReport:
                 some_of([f"partition {index}" for index in sorted(part.index for part in waiting)]),
                 some_of(sorted({_holder_of(part) for part in waiting})),
                 self._stall_advice(),
+            )
+
+    def warn_of_open_windows(self, parts: Collection[PartitionState], operator: Operator) -> None:
+        """Say once, at the end of a run with ``until="end"``, how many windows have no final result yet."""
+        if self._has_warned_at_end or self._work.drains:
+            return
+        if count := len({bounds for part in parts for bounds in operator.open_windows(part)}):
+            self._has_warned_at_end = True
+            log.warning(
+                "group %s: the run has left %d %s open for later records; if none will come, run it with "
+                "until='drain'",
+                self._work.group,
+                count,
+                "window" if count == 1 else "windows",
             )
 
     def _is_awaited(self, part: PartitionState) -> bool:

@@ -514,6 +514,7 @@ class StateSource:
 
         self.report.warn_of_missing_watermarks(parts)
         self.report.warn_of_timers_left(parts)
+        self.report.warn_of_open_windows(parts, self._call.operator)
         await self._expectations.check(parts, asyncio.get_running_loop().time(), is_at_end=True)
         return not self._work.drains or self._drain.is_complete(parts)
 

@@ -7,7 +7,7 @@ counts in the windows that were open when it arrived, so the timers can wait unt
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -267,6 +267,10 @@ class NamedFixedWindows(NamedWindows, FixedWindows):
         return names
 
     # -- closing ---------------------------------------------------------------------------------------------
+
+    def open_windows(self, part: PartitionState) -> Iterable[tuple[int, int]]:
+        """Return the bounds of the windows that may hold records."""
+        return ((start, end) for end, start in self._panes(part).open_windows())
 
     def fire_run(self, step: Step, part: PartitionState) -> bool:
         """Close the next window for many keys, unless closed entries are due."""

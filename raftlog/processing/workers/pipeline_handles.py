@@ -82,6 +82,8 @@ class PipelineProcessing(Processing):
         start: starts the workers of a stage.
     """
 
+    _reports_idle_run = False  # The last stage does that.
+
     def __init__(
         self,
         client: ProcessClient,
