@@ -7,10 +7,10 @@ twice, therefore reads the same records. ``planning.py`` resolves the offsets on
 and ``source.py`` implements Ray Data's interface.
 
 A Dataset is written in a single transaction on the driver (``sink.py``). The tasks only encode record batches
-(``encoding.py``) and return them through Ray's object store. Ray uses the result of only one attempt of each
-task, so a retried task causes no duplicates in the topic. Once all batches are ready, the driver sends them,
-together with the group's offsets up to which the input was read. ``topic_rejects.py`` turns the rows that
-cannot be encoded into dead letters, and ``row_search.py`` finds those rows.
+(``encoding.py``, ``table_rows.py``) and return them through Ray's object store. Ray uses the result of only
+one attempt of each task, so a retried task causes no duplicates in the topic. Once all batches are ready, the
+driver sends them, together with the group's offsets up to which the input was read. ``topic_rejects.py``
+turns the rows that cannot be encoded into dead letters, and ``row_search.py`` finds those rows.
 
 ``streaming.py`` combines reading and writing into an unbounded iterator of micro-batches. ``groups.py`` looks
 up the committed offsets of consumer groups.

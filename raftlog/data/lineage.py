@@ -72,6 +72,8 @@ class Origin:
         """Return the rows with the column names that they get in a table with the given schema."""
         if self.naming is None:
             return rows
+        if self.naming.aggregates and {"value", self.naming.window_column} & {*table.names}:
+            rows = self.naming.with_window_value(self.restore(rows))
         columns = rows.column_names
         present = dict(zip(table.names, table.types, strict=True))
         names = self.naming.in_table(columns, present, self.needed)
@@ -125,4 +127,5 @@ def _merged_naming(namings: Sequence[Naming]) -> Naming:
         {column: name for naming in namings for column, name in naming.record.items()},
         {column: name for naming in namings for column, name in naming.fields.items()},
         namings[0].is_plain,
+        tuple(dict.fromkeys(name for naming in namings for name in naming.aggregates)),
     )

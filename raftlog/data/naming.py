@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftlog.errors import ConfigError
+from raftlog.record.arrow import pa
 from raftlog.record.columns import SCHEMA
 
 ERROR: Final = "_error"
@@ -49,6 +50,10 @@ class Naming:
     fields: Mapping[str, str]
     """Maps a column name to the field of the value that the column holds."""
     is_plain: bool
+    aggregates: tuple[str, ...] = ()
+    """If the values are a window's results, the fields of their object ``value``. Each has a column of its
+    own, in place of that object's.
+    """
 
     @classmethod
     def of(
@@ -90,8 +95,23 @@ class Naming:
         ``timestamp`` already has their column name.
         """
         return [
-            field for column, field in self.fields.items() if column != field and field in _ATTRIBUTE_NAMES
+            field
+            for column, field in self.fields.items()
+            if column != field and field in _ATTRIBUTE_NAMES and not self.aggregates
         ]
+
+    @property
+    def window_column(self) -> str:
+        """The name that the column of a window's object ``value`` would have."""
+        return PREFIX + "value" if self.is_plain else "value"
+
+    def with_window_value(self, rows: pa.Table) -> pa.Table:
+        """Put the columns of a window's aggregates back into one, as they were in the records."""
+        present = [name for name in self.aggregates if name in rows.column_names]
+        if not present or self.window_column in rows.column_names:
+            return rows
+        value = rows.select(present).to_struct_array()
+        return rows.drop_columns(present).append_column(self.window_column, value)
 
     def field_names(self, columns: Sequence[str]) -> list[str]:
         """Return the name under which each column is written as JSON. A field that was renamed gets its name
@@ -209,6 +229,18 @@ def _name_clash_error(column: str, *, has_plain_names: bool) -> ConfigError:
         f"whose name is reserved gets the prefix {PREFIX!r}",
         hint="pass record_columns=[…] so that fields keep their own names" if has_plain_names else "",
     )
+
+
+def aggregates_in(kind: pa.StructType) -> tuple[str, ...]:
+    """Return the names of the aggregates if these are the fields of a window's results, and otherwise ().
+
+    The result is empty too if an aggregate could not have a column of its own name.
+    """
+    if {*kind.names} - {"final"} != {"start", "end", "value"} or not pa.types.is_struct(kind["value"].type):
+        return ()
+    names = tuple(kind["value"].type.names)
+    has_times = pa.types.is_integer(kind["start"].type) and pa.types.is_integer(kind["end"].type)
+    return names if has_times and {*kind.names, *RESERVED}.isdisjoint(names) else ()
 
 
 def warn_of_displaced(field: str) -> None:

@@ -54,7 +54,7 @@ from raftlog.api.extension import (
     wait_for_markers,
 )
 from raftlog.data.block_watch import WATCH_KEY
-from raftlog.data.encoding import ANY_PARTITION, REJECTED, Layout, encode, encode_table, rejections_in
+from raftlog.data.encoding import ANY_PARTITION, REJECTED, encode, encode_table, rejections_in
 from raftlog.data.group_tables import open_batches
 from raftlog.data.groups import commit_offsets, committed_offsets, own_transactional_id, transactional_id
 from raftlog.data.lineage import keep_nans_through_numpy, origin_of
@@ -68,6 +68,7 @@ from raftlog.data.run_settings import (
 )
 from raftlog.data.source import TopicDatasource, offsets_of, sources_of
 from raftlog.data.spans import Offsets
+from raftlog.data.table_rows import Layout
 from raftlog.data.typed import RecordPlace
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import (

@@ -16,7 +16,7 @@ from typing import Final, Literal, NamedTuple, TypeAlias
 
 import pyarrow.compute as pc
 
-from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, column_for
+from raftlog.data.naming import ERROR, RAW_KEY, TOMBSTONE, VALUE, Naming, aggregates_in, column_for
 from raftlog.data.raw_values import raw_values
 from raftlog.data.read_note import Columns
 from raftlog.data.restoring import (
@@ -83,6 +83,7 @@ class TypedValues:
         allows_siblings: Whether inferred fields may have sibling columns. A table write checks those itself.
         allows_mixed: Whether an inferred field of several types may become strings. A table write checks that
             itself if it gets the rows without a transformation.
+        lifts_aggregates: Whether each aggregate of a window's results gets a column of its own.
     """
 
     schema: ValueSchema
@@ -97,12 +98,20 @@ class TypedValues:
     marks_nans: bool = False
     allows_siblings: bool = False
     allows_mixed: bool = False
+    lifts_aggregates: bool = False
 
     @cached_property
     def naming(self) -> Naming:
         """The names of the output columns."""
         fields = [field.name for field in self.schema.kind]
-        return Naming.of(fields, self.columns, self.marked, "value" in self.seen)
+        aggregates = aggregates_in(self.schema.kind) if self.lifts_aggregates else ()
+        if {*aggregates} & {*(self.columns or ())}:
+            aggregates = ()
+        # A window's result means nothing without its key, which is never null.
+        marked = dict.fromkeys(("key", *self.marked) if aggregates and self.columns is None else self.marked)
+        return replace(
+            Naming.of(fields, self.columns, [*marked], "value" in self.seen), aggregates=aggregates
+        )
 
     @property
     def wanted(self) -> list[str]:
@@ -126,10 +135,9 @@ class TypedValues:
         fields = [record_fields[name].with_name(column) for column, name in self.naming.record.items()]
         # ``schema.kind`` is the Arrow struct type of the values, and iterating over it yields its fields.
         # ``naming.fields`` has their column names, in the same order.
-        fields += [
-            pa.field(column, field.type)
-            for column, field in zip(self.naming.fields, self.schema.kind, strict=True)
-        ]
+        for column, field in zip(self.naming.fields, self.schema.kind, strict=True):
+            is_lifted = self.naming.aggregates and field.name == "value"
+            fields += field.type if is_lifted else [pa.field(column, field.type)]
 
         # With on_error="column", a record that does not match keeps the reason and its raw bytes in extra
         # columns.
@@ -178,6 +186,8 @@ class TypedValues:
                 type is therefore used only to choose a type for a field whose JSON values have mixed types.
             survey: Extends a summary with the records that are read.
         """
+        if is_direct and self.lifts_aggregates:  # A table stores a window's results as the topic has them.
+            return replace(self, lifts_aggregates=False).for_table(table, rules, is_direct, survey)
         # ``seen`` has a summary of the JSON objects for "value" and for "key", if that schema is inferred.
         if not self.seen:
             return self
@@ -335,7 +345,11 @@ class TypedValues:
         # If the rows will pass through NumPy, which turns nulls into NaN, mark the real NaNs to tell them
         # apart later.
         fields = map(with_marked_nans, columns.flatten()) if self.marks_nans else columns.flatten()
-        output |= zip(self.naming.fields, fields, strict=True)
+        for (column, name), field in zip(self.naming.fields.items(), fields, strict=True):
+            if self.naming.aggregates and name == "value":
+                output |= zip(self.naming.aggregates, field.flatten(), strict=True)
+            else:
+                output[column] = field
 
         if self.on_error == "column":
             output[ERROR], raw = _error_columns(values, invalid_rows)

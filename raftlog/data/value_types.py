@@ -48,6 +48,7 @@ def make_schema_resolver(
         return None
     if record_columns is not None and columns is not None:
         raise ConfigError("record_columns= and columns= are mutually exclusive")
+    lifts_aggregates = record_columns is None
     if record_columns is None and columns is None:
         # These are the columns that a function of ``log.process`` gets. The key is not among them unless it
         # has a schema, because dropna() would remove every record without a key.
@@ -62,6 +63,7 @@ def make_schema_resolver(
         marked=check_record_columns(record_columns or ()),
         key_schema=key_schema,
         is_stream=is_stream,
+        lifts_aggregates=lifts_aggregates,
     )
 
 
@@ -72,7 +74,7 @@ class SchemaResolver:
     Args:
         schema, key_schema: See :func:`raftlog.schemas.schema_arguments.schema_of`.
         topics: The topics that are read. A registry is queried for the schema of the first one.
-        columns, marked: The record attributes to expose, as in :class:`~raftlog.data.typed.TypedValues`.
+        columns, marked, lifts_aggregates: As in :class:`~raftlog.data.typed.TypedValues`.
         on_error: What to do with records that do not match the schema.
         is_stream: True if more records may arrive, so that finding no JSON object yet is not an error.
 
@@ -90,6 +92,7 @@ class SchemaResolver:
         marked: Sequence[str] = (),
         key_schema: Any = None,
         is_stream: bool = False,
+        lifts_aggregates: bool = False,
     ) -> None:
         _check_on_error(on_error)
         # ``columns`` and ``marked`` both list the record attributes to read. The former keep their plain
@@ -106,6 +109,7 @@ class SchemaResolver:
         self._marked = tuple(marked)
         self._on_error = on_error
         self._is_stream = is_stream
+        self._lifts_aggregates = lifts_aggregates
         self._displaced_fields: set[str] = set()
 
         # A schema of None must be inferred. ``_json_summaries`` then collects a summary of the JSON objects
@@ -197,6 +201,7 @@ class SchemaResolver:
             marked=self._marked,
             keys=keys,
             seen=self._json_summaries,
+            lifts_aggregates=self._lifts_aggregates,
         )
         for field in {*typed.naming.displaced} - self._displaced_fields:
             self._displaced_fields.add(field)

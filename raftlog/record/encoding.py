@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any, Final
+from uuid import UUID
 
 import msgspec
 
@@ -61,7 +62,7 @@ def encode_result(given: Any, what: str = "the result") -> bytes:
 
 
 def encode_key(given: Any, what: str = "a record's key") -> bytes:
-    """Return bytes as they are, and a string or an integer as UTF-8 text.
+    """Return bytes as they are, and a string, an integer or a UUID as UTF-8 text.
 
     Raises:
         InvalidRecord: the key has another type.
@@ -71,9 +72,10 @@ def encode_key(given: Any, what: str = "a record's key") -> bytes:
         return given.encode()
     if isinstance(given, _BYTES):
         return bytes(given)
-    if not isinstance(given, (str, int, Integral)):
+    if not isinstance(given, (str, int, Integral, UUID)):
         raise InvalidRecord(
-            f"{what} must be bytes, a string or an integer, got {type(given).__name__}", hint="convert it"
+            f"{what} must be bytes, a string, an integer or a UUID, got {type(given).__name__}",
+            hint="convert it",
         )
     try:
         return _text_of(given).encode()
@@ -124,6 +126,13 @@ def has_fields(given: object) -> bool:
 def is_data_frame(given: object) -> bool:
     """Return whether this is a DataFrame of pandas or a similar library, without importing the library."""
     return any(base.__name__ == "DataFrame" for base in type(given).__mro__)
+
+
+def is_table(given: object) -> bool:
+    """Return whether this is a DataFrame, or a table or record batch of Arrow, without importing either."""
+    kind = type(given)
+    is_arrow = kind.__module__.startswith("pyarrow") and kind.__name__ in ("Table", "RecordBatch")
+    return is_arrow or is_data_frame(given)
 
 
 def check_is_list(given: Any, name: str, item: str) -> None:

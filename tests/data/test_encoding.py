@@ -8,9 +8,10 @@ from typing import Any
 import pyarrow as pa
 import pytest
 
-from raftlog.data.encoding import ANY_PARTITION, Layout, encode, encode_table
+from raftlog.data.encoding import ANY_PARTITION, encode, encode_table
 from raftlog.data.lineage import Origin
 from raftlog.data.naming import Naming
+from raftlog.data.table_rows import Layout
 from raftlog.errors import ConfigError, InvalidRecord, RecordTooLarge, UnknownPartition
 from raftlog.record.codec import decode_batch
 from raftlog.record.partitioner import murmur2

@@ -12,10 +12,11 @@ from confluent_kafka.schema_registry import Schema
 from ray.data.block import BlockAccessor
 
 import raftlog
-from raftlog.data.encoding import Layout, encode
+from raftlog.data.encoding import encode
 from raftlog.data.naming import Naming
 from raftlog.data.origin import Origin, prepare_for_table
 from raftlog.data.source import TopicDatasource
+from raftlog.data.table_rows import Layout
 from raftlog.data.typed import TypedValues, plain_column
 from raftlog.data.value_types import make_schema_resolver
 from raftlog.errors import ConfigError

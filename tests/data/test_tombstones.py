@@ -5,9 +5,10 @@ from __future__ import annotations
 import pyarrow as pa
 import pytest
 
-from raftlog.data.encoding import Layout, encode
+from raftlog.data.encoding import encode
 from raftlog.data.lineage import Origin
 from raftlog.data.naming import Naming
+from raftlog.data.table_rows import Layout
 from raftlog.errors import InvalidRecord
 from raftlog.record.codec import decode_batch
 from raftlog.schemas.json_schema import JsonSchema

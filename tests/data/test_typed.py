@@ -14,8 +14,9 @@ from ray.data.block import BlockAccessor
 
 import raftlog
 from raftlog import aio
-from raftlog.data.encoding import Layout, encode
+from raftlog.data.encoding import encode
 from raftlog.data.source import TopicDatasource, check_columns
+from raftlog.data.table_rows import Layout
 from raftlog.data.typed import OnError
 from raftlog.data.unfit import DeadLetters
 from raftlog.data.value_types import SchemaResolver

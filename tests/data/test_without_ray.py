@@ -9,8 +9,9 @@ import pytest
 
 import raftlog
 from raftlog.data import groups, sink, source
-from raftlog.data.encoding import Layout, encode_table
+from raftlog.data.encoding import encode_table
 from raftlog.data.spans import offsets_of_spans
+from raftlog.data.table_rows import Layout
 from raftlog.errors import StaleOffsets
 from raftlog.record.columns import SCHEMA
 from tests.data.data_kit import fill, numbers, positions, settle, spans_of

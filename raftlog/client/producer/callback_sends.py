@@ -73,7 +73,7 @@ class DeferredSends:
         return Delivery(placeholder, 0, pending.record.timestamp_ms)
 
     def send_batch(
-        self, gate: Gate, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: int | None
+        self, gate: Gate, topic: str, values: Any, keys: Any, partition: int | None, timestamp_ms: Any
     ) -> BatchDelivery:
         """Buffer the records of a ``send_batch`` as soon as their topic is known.
 
