@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.coordinators import transaction_replica
-from raftlog.broker.metadata import metadata_replica
+from raftlog.broker.metadata import metadata_replica, metadata_spec
 from raftlog.broker.replication import leader_table
 from raftlog.config import KIB
 from raftlog.deployment import decide, verdict
@@ -70,7 +70,7 @@ def small_limits(only: Collection[str]) -> Iterator[None]:
     Args:
         only: The names of the selected workloads. It is empty if all workloads run.
     """
-    usual_spec = metadata_replica.metadata_spec
+    usual_spec = metadata_spec.metadata_spec
 
     def small_spec(members: Sequence[tuple[int, int]], own: int) -> ReplicaSpec:
         return replace(usual_spec(members, own), segment_bytes=_METADATA_SEGMENT_BYTES)
