@@ -1,8 +1,8 @@
 """Helpers for testing programs that use raftlog.
 
 ``LocalCluster`` runs a real cluster in the current process, without Ray. The pytest fixtures
-``raftlog_cluster`` and ``raftlog_log`` provide one to a test. ``ProcessDriver`` runs a function with state,
-a window or a join without any cluster. The rest of raftlog does not import this package.
+``raftlog_cluster`` and ``raftlog_log`` provide one to a test. ``ProcessDriver`` runs whatever
+``log.process`` takes, without any cluster. The rest of raftlog does not import this package.
 """
 
 from __future__ import annotations

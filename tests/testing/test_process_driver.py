@@ -35,7 +35,7 @@ def test_timers_fire_punctually_and_only_when_the_clock_is_moved():
 
 @pytest.mark.parametrize(
     ("state", "value", "restored"),
-    [(State(), (1, {2: {b"x"}}), [1, {2: {b"x"}}]), (State(serde=serde.Serde(str.encode, bytes)), "a", b"a")],
+    [(State(), (1, {2: {b"x"}}), (1, {2: {b"x"}})), (State(serde=serde.Serde(str.encode, bytes)), "a", b"a")],
 )
 def test_state_passes_through_its_serializer(state, value, restored):
     driver = ProcessDriver(keep(value), state=state)
@@ -103,8 +103,8 @@ def test_the_test_can_act_as_the_earlier_stage():
 
 
 def test_invalid_uses_of_the_driver_are_rejected():
-    with pytest.raises(ConfigError, match="needs state or event_time"):
-        ProcessDriver(lambda record: None)
+    with pytest.raises(ConfigError, match="neither state nor event_time"):
+        ProcessDriver(lambda record: None).state  # noqa: B018
     driver = ProcessDriver(keep(1), ["a", "b"], state=State())
     with pytest.raises(ConfigError, match=r"one of \['a', 'b'\], got None"):
         driver.send(b"", b"k")
