@@ -17,6 +17,7 @@ from raftlog.processing.aggregates.aggregates import Aggregate
 __all__ = [
     "Aggregate",
     "approx_distinct",
+    "collect",
     "count",
     "distinct",
     "first",
@@ -76,6 +77,15 @@ def last(field: str, *, optional: bool = False) -> Aggregate:
     The value may be a number, string or boolean. In a tie, the last record to arrive wins.
     """
     return aggregates.Last(field, optional)
+
+
+def collect(field: str, *, optional: bool = False) -> Aggregate:
+    """List the numbers, strings and booleans in a field, in order of event time and then of arrival.
+
+    The list must fit into one record. For more than 8 MiB, raise ``max_message_bytes`` of the output topic
+    and of the state topic. A session writes all its values again in each commit that changes it.
+    """
+    return aggregates.Collect(field, optional)
 
 
 def distinct(field: str, *, optional: bool = False) -> Aggregate:

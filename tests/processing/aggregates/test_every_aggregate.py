@@ -43,7 +43,7 @@ def test_a_merge_equals_adding_all_values_and_changes_neither_part(name):
         assert parts == [added(aggregates, each) for each in rows]
 
 
-@each_aggregate
+@pytest.mark.parametrize("name", [name for name in EVERY if name != "collect"])  # A list would keep doubling.
 @pytest.mark.parametrize("signs", [(1, 1), (1, -1)], ids=str)
 def test_merging_values_of_the_safe_magnitude_never_overflows(name, signs):
     aggregates = AggregateSet(EVERY[name])
