@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import re
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -111,7 +112,7 @@ class ProcessorHost:
 
     def result(self) -> None:
         """Raise the error that has ended the loop, if any."""
-        self._running().wait()
+        self._running()._wait(None)
 
     def stop(self) -> None:
         """Ask the loop to end after its current calls. If the loop has not begun, close the model here."""
@@ -181,7 +182,8 @@ class ActorWorker:
         except (RayActorError, RuntimeEnvSetupError) as error:
             # An actor's constructor fails if, for example, the function cannot be unpickled on its node.
             if isinstance(error, RuntimeEnvSetupError) or error.actor_init_failed:
-                raise LoadFailed(str(error), error) from error
+                cause = _missing_module_error(error) or error
+                raise LoadFailed(str(cause), cause) from error
             raise WorkerLost(" ".join(str(error).split())) from error
         except (ray.exceptions.OutOfMemoryError, ray.exceptions.NodeDiedError) as error:
             raise WorkerLost(str(error)) from error
@@ -225,6 +227,18 @@ class ActorWorker:
         if self._session.is_open:
             with suppress(RayActorError):  # the actor has already exited
                 ray.kill(self._actor)
+
+
+def _missing_module_error(error: Exception) -> ConfigError | None:
+    """Return an error with advice if a worker has failed because it cannot import a module."""
+    # Ray passes on only the text of what was raised while it unpickled the actor's arguments.
+    if (match := re.search(r"ModuleNotFoundError: No module named '([\w.]+)'", str(error))) is None:
+        return None
+    return ConfigError(
+        f"the workers cannot import the module {match[1]!r}",
+        hint='ship your own code with ray.init(runtime_env={"working_dir": "."}), '
+        "or install a library on every node",
+    )
 
 
 def _inherits_placement_group() -> bool:

@@ -187,7 +187,7 @@ def _attach(*, may_launch: bool = True, **settings: Any) -> None:
             init_ray(address="auto", **settings)
     except ConnectionError as error:  # This includes Ray's AuthenticationError.
         if not address_in_use:
-            raise NoRay("no Ray cluster is running on this machine") from error
+            raise NoRay("no Ray cluster is running on this machine", is_stopped=True) from error
         where = f"RAY_ADDRESS={env_address}" if env_address else address_in_use
         raise _rejection_error(where, error) from error
 

@@ -18,7 +18,7 @@ import typer
 from raftlog.cli.advice import format_error_for_shell, remember_cluster, suggest
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import terminate, warn_if_interrupted
-from raftlog.errors import ConfigError, NotRunning, RaftlogError
+from raftlog.errors import ConfigError, NoRay, NotRunning, RaftlogError
 from raftlog.util.visible import redact_address, visible
 
 if TYPE_CHECKING:
@@ -226,13 +226,32 @@ def _connect(name: str) -> Log:
         can_use_cache = False
     log = _connect_from_cache(name) if can_use_cache else None
     if log is None:
-        _attach()
+        with _advice_for_stored_cluster(name):
+            _attach()
         log = raftlog.connect(name, timeout=CONNECT_TIMEOUT_S)
         if can_use_cache:
             from raftlog.cli import connection_cache
 
             connection_cache.remember(log.bootstrap)
     return log
+
+
+@contextlib.contextmanager
+def _advice_for_stored_cluster(name: str) -> Iterator[None]:
+    """If no Ray is running but this machine has the cluster's data, name the commands that bring it back."""
+    try:
+        yield
+    except NoRay as error:
+        from raftlog.actors.data_dirs import State, recorded_data_dirs
+
+        is_stored = any(known.state is State.HERE for known in recorded_data_dirs(name, ""))
+        if not is_stored or not error.details.get("is_stopped"):
+            raise
+        raise NoRay(
+            f"{error.message}, but the records of the cluster {name!r} are still on its disk",
+            hint="run `ray get-auth-token --generate`, `ray start --head` and "
+            f"{suggest('raftlog start')}, and then repeat this command",
+        ) from error
 
 
 def _prompt_for_missing_password(environment: Environment) -> None:

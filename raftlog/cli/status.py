@@ -323,13 +323,14 @@ def brokers_table(described: ClusterDescription, rates: dict[int, Rates] | None 
     rows = Table(*names, right=_NUMERIC_COLUMNS, optional=optional)
 
     for broker in described.brokers:
-        colour = {"alive": "green", "draining": "yellow"}.get(broker.state, "red")
+        state = "joining" if broker.is_joining else broker.state
+        colour = {"alive": "green", "lost": "red"}.get(state, "yellow")
         rows.add_row(
             str(broker.id),
-            Styled(broker.state, colour),
+            Styled(state, colour),
             *([broker.pod] if has_pods else []),
             *([broker.worker_group] if has_groups else []),
-            str(broker.address),
+            "" if broker.is_joining else broker.address,
             *([broker.kafka] if has_kafka else []),
             broker.node_id[:12],
             str(broker.pid),
@@ -475,6 +476,8 @@ def _summary(snapshot: StatusSnapshot) -> str:
     counts = f"{len(states) - states.count('lost')} of {len(states)} brokers alive"
     if "draining" in states:  # Draining brokers count as alive, because they serve until they are empty.
         counts += f" ({states.count('draining')} draining)"
+    if joining := sum(broker.is_joining for broker in snapshot.cluster.brokers):
+        counts += f", {joining} joining"
     counts += f", {len(partitions)} partitions"
 
     # These are the brokers' rates, which the first snapshot does not have.

@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
+from raftlog.actors.data_dirs import record_data_dir
 from raftlog.cli import connection_cache, session
 from raftlog.cli.main import app
 from raftlog.client.cluster import process_client
@@ -157,6 +158,19 @@ def test_cluster_name_that_is_invalid_unicode_is_a_cache_miss(asked: list[str]) 
     refused = CliRunner().invoke(app, ["topics", "list", "--cluster", "\udcff"])
     assert (refused.exit_code, "nobody asks" in refused.stderr) == (1, True)
     assert asked == ["asked"]
+
+
+def test_without_ray_a_command_says_how_to_reach_stored_records(asked, monkeypatch, tmp_path) -> None:
+    def attach() -> None:
+        raise NoRay("no Ray cluster is running on this machine", is_stopped=True)
+
+    monkeypatch.setattr(session, "_attach", attach)
+    monkeypatch.setenv("RAFTLOG_STATE_DIR", str(tmp_path))
+    with LocalCluster(brokers=1, data_dir=tmp_path / "data") as cluster:
+        record_data_dir("shop", cluster.bootstrap.cluster_id, str(tmp_path / "data"))
+    advice = "`ray start --head` and `raftlog start --cluster shop`, and then repeat this command"
+    assert advice in CliRunner().invoke(app, ["consume", "orders", "--cluster", "shop"]).stderr
+    assert "still on its disk" not in CliRunner().invoke(app, ["consume", "orders"]).stderr
 
 
 def test_a_command_connects_without_ray_as_long_as_the_cluster_answers(asked: list[str]) -> None:

@@ -72,6 +72,17 @@ def test_a_draining_broker_is_alive() -> None:
         assert list(seen.blocks())[-1].startswith(said)
 
 
+def test_a_broker_that_is_still_starting_is_not_called_lost() -> None:
+    described = cluster(totals(0), totals(0))
+    new = BrokerDescription(2, "node2", ":0", "lost", 0, 0, 0, {})
+    for broker, is_joining in ((new, True), (msgspec.structs.replace(new, replicas=1), False)):
+        seen = msgspec.structs.replace(described, brokers=[*described.brokers, broker])
+        out = io.StringIO()
+        Console(file=out, width=120).print(brokers_table(seen))
+        assert ("joining" in out.getvalue(), "lost" in out.getvalue()) == (is_joining, not is_joining)
+        assert ("1 joining" in list(StatusSnapshot(0.0, seen, []).blocks())[-1]) == is_joining
+
+
 class World:
     """A fake cluster that returns one given snapshot per poll, with a clock that advances only in
     ``sleep``.

@@ -19,6 +19,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog.actors.options import processor_options
 from raftlog.actors.processors import ActorWorker
+from raftlog.errors import ConfigError
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.supervisor import LoadFailed, WorkerLost
 
@@ -123,6 +124,15 @@ def test_the_error_for_a_function_that_cannot_be_unpickled_is_raised(log, topic)
 
     with pytest.raises(RayActorError, match="not a number"):
         log.process(topic, None, topic, Function(), workers=(1, 1)).wait(PATIENCE_S)
+
+
+def test_a_module_that_workers_cannot_import_gets_advice(log, topic, tmp_path, monkeypatch):
+    (tmp_path / "only_on_the_driver.py").write_text("def work(record): pass")
+    monkeypatch.syspath_prepend(tmp_path)
+    from only_on_the_driver import work
+
+    with pytest.raises(ConfigError, match=r"cannot import the module 'only_on_the_driver'.*working_dir"):
+        log.process(topic, None, topic, work, workers=(1, 1)).wait(PATIENCE_S)
 
 
 def test_a_broken_runtime_environment_counts_as_a_failed_load(make_worker):

@@ -4,6 +4,7 @@ import json
 from dataclasses import replace
 
 import pytest
+from msgspec.structs import replace
 
 from raftlog import EventTime, aio, joins, regroup
 from raftlog.client.admin.health import groups
@@ -129,6 +130,20 @@ def test_health_advises_more_workers_for_the_stage_that_the_join_waits_for(monke
             for rule in (groups.backlogs, groups.lagging_groups):
                 (problem,) = found_by(rule, groups=stages, lag_max=BATCH)
                 assert "waits for in[0] to catch up, so add workers to the stage that reads" in problem.do
+
+
+def test_health_does_not_tell_a_processor_to_commit():
+    with Join() as world:
+        world.fill("in", range(MINUTES))
+        world.fill("sales")
+        world.launch()
+        world.loop.run_for(1)
+        group = world.ask(lambda log: log.describe_group("g"))
+    offsets = [replace(each, committed=None, lag=5000) for each in group.offsets]
+    for processor in (group.processor, None):
+        fresh = replace(group, offsets=offsets, processor=processor)
+        (problem,) = found_by(groups.lagging_groups, groups=[fresh], lag_max=1)
+        assert ("commit their offsets" in problem.do) == (processor is None)
 
 
 @pytest.mark.parametrize("kind", ["live", "few"])
