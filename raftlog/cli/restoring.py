@@ -99,6 +99,7 @@ def rewind_group(log: Log, group: str, point: str, *, yes: bool) -> None:
     _show([*_group_plan(shown), *_outputs(shown)], shown.warnings)
 
     if not yes:
+        assert shown.cut is not None
         # The rewind first saves the present state as a named restore point, so that it can be undone.
         ask(f"Mark the present, and take group {visible(group)} back to this point?")
         # Compute the rewind plan again, because the cluster may have changed while the prompt was waiting for

@@ -195,7 +195,7 @@ class EmptyRewind(Rewind):
 
         self._warn_of_deleted_topics()
         moved = {place: offset for offsets in new_offsets.values() for place, offset in offsets.items()}
-        if to in ("earliest", "latest"):
+        if isinstance(to, str) and to != "current":
             for queue in self._queues:
                 await admin.reset_queue(queue.topic, to, queue.group, require_point=require_point)
                 moved |= await self._new_offsets({TopicPartition(queue.topic, 0): 0}, to)

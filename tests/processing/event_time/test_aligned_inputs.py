@@ -3,8 +3,8 @@
 import json
 from dataclasses import replace
 
+import msgspec
 import pytest
-from msgspec.structs import replace
 
 from raftlog import EventTime, aio, joins, regroup
 from raftlog.client.admin.health import groups
@@ -139,9 +139,9 @@ def test_health_does_not_tell_a_processor_to_commit():
         world.launch()
         world.loop.run_for(1)
         group = world.ask(lambda log: log.describe_group("g"))
-    offsets = [replace(each, committed=None, lag=5000) for each in group.offsets]
+    offsets = [msgspec.structs.replace(each, committed=None, lag=5000) for each in group.offsets]
     for processor in (group.processor, None):
-        fresh = replace(group, offsets=offsets, processor=processor)
+        fresh = msgspec.structs.replace(group, offsets=offsets, processor=processor)
         (problem,) = found_by(groups.lagging_groups, groups=[fresh], lag_max=1)
         assert ("commit their offsets" in problem.do) == (processor is None)
 
