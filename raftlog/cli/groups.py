@@ -551,6 +551,8 @@ def rewind(
         for output in plan.outputs:
             readers = ", ".join(map(visible, output.readers)) or "none"
             say(f"topic {output.name} loses its {output.records:,} records; groups that read it: {readers}")
+        for warning in plan.warnings:
+            say(visible(warning))
         if plan.outputs:
             _warn_of_late_replay(log, group)
         elif plan.has_state or to != "current":

@@ -11,7 +11,7 @@ the offsets until it has finished (see :mod:`raftlog.processing.stored_state.rew
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -39,7 +39,13 @@ from raftlog.record.pipeline_layout import (
     state_topic_of,
 )
 from raftlog.record.types import TopicPartition
-from raftlog.restoring.outputs import check_can_be_written_again, describe_output
+from raftlog.restoring.outputs import (
+    check_can_be_written_again,
+    check_no_other_writer,
+    describe_output,
+    remove_dead_letters,
+    with_dead_letters,
+)
 from raftlog.restoring.positions import progress_now
 from raftlog.restoring.results import EmptiedTopic, RewoundGroup
 from raftlog.restoring.rewind import Rewind
@@ -62,6 +68,8 @@ class EmptyRewind(Rewind):
     _sources: set[str]
     outputs: tuple[EmptiedTopic, ...] = ()
     """The output topics that the rewind empties."""
+    _dead_lettered: Sequence[str] = ()
+    """The topics whose dead letters are removed together with the outputs."""
 
     @classmethod
     async def plan(cls, cluster: ClusterClient, group: str, outputs: Iterable[str] = ()) -> Self:
@@ -87,7 +95,18 @@ class EmptyRewind(Rewind):
         self.outputs = tuple([await describe_output(target, name) for name in names])
         if names:
             await check_can_be_written_again(target, group, self._sources)
+            await check_no_other_writer(target, group, names)
+            inputs = {*self._sources, *map(internal_topic_of, self._layout.stages)} & target.topics.keys()
+            self._dead_lettered = await with_dead_letters(target, group, inputs)
         return self
+
+    @property
+    def warnings(self) -> list[str]:
+        """The effects of the rewind that the user has not named."""
+        return [
+            f"the group's dead letters of {topic!r} are removed, because their records are processed again"
+            for topic in self._dead_lettered
+        ]
 
     @property
     def has_state(self) -> bool:
@@ -130,7 +149,7 @@ class EmptyRewind(Rewind):
             offsets=offsets,
             outputs={},
             undo=None,
-            warnings=[],
+            warnings=self.warnings,
             is_resumed=self._unfinished_destination is not None,
             emptied=self.outputs,
         )
@@ -199,6 +218,9 @@ class EmptyRewind(Rewind):
             for queue in self._queues:
                 await admin.reset_queue(queue.topic, to, queue.group, require_point=require_point)
                 moved |= await self._new_offsets({TopicPartition(queue.topic, 0): 0}, to)
+
+        # A later retry of an old dead letter would write a second result for its record.
+        await remove_dead_letters(self._target, self._group, self._dead_lettered)
         return moved
 
     async def _check_queues_can_move(self, to: ResetTo | Literal["current"]) -> None:
@@ -416,7 +438,18 @@ class EmptyRewind(Rewind):
         row = self._target.topics[name]
         replicas = await replication_factor_like(self._target.cluster, [name])
         await admin.delete_topic(name, require_point=require_point)
-        await admin.create_topic(name, partitions or len(row.partitions), replicas, row.config)
+        settings = (name, partitions or len(row.partitions), replicas, dict(row.config))
+        try:
+            await admin.create_topic(*settings)
+        except BaseException:
+            # This includes Ctrl-C. Only this process still knows the settings.
+            log.warning(
+                "the rewind has deleted topic %r; if it is missing, call log.create_topic%r, and repeat the "
+                "rewind",
+                name,
+                settings,
+            )
+            raise
 
 
 def _format_destination(to: ResetTo | Literal["current"]) -> str:

@@ -72,6 +72,8 @@ class RestoreMethods(ClusterMethods):
         await plan.check_no_point_is_named_earliest()
         described = await plan.describe()
         if not dry_run:
+            for warning in plan.warnings:
+                log.warning("rewinding group %s: %s", group, warning)
             await plan.run("earliest")
         return described
 
