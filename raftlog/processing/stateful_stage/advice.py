@@ -29,24 +29,28 @@ class Advice:
     def _rewind(self, to: str) -> str:
         return shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster)
 
-    def start_over(self, problem: str, *, is_state_deleted: bool = False) -> StateMismatch:
+    def start_over(self, problem: str) -> StateMismatch:
         """Build the error for state that must be rebuilt."""
-        if self._work.stages:
-            return StateMismatch(
-                f"the state of group {self._group} cannot be used: {problem}",
-                hint=f"to rebuild it from the start of the sources, stop all workers and run "
-                f"{self._rewind('earliest')}; {REPLAY_EFFECTS}",
-            )
-        delete_state_step = "" if is_state_deleted else f"run {self._delete_state}, "
         return StateMismatch(
             f"the state of group {self._group} cannot be used: {problem}",
-            hint=f"to rebuild it from the start of the source, stop all workers, {delete_state_step}and, "
-            f"if the group exists, run {self._delete_group}; {REPLAY_EFFECTS}",
+            hint=f"to rebuild it from the start of the sources, stop all workers and run "
+            f"{self._rewind('earliest')}; {REPLAY_EFFECTS}",
+        )
+
+    def too_many_partitions(self, found: int, expected: int) -> StateMismatch:
+        """Build the error for a state topic that has more partitions than the source."""
+        error = self.start_over(
+            f"{self._state_topic!r} has {found} partitions, but the source has {expected}"
+        )
+        # A rewind resizes the topic only if the group has a position, from which it learns the sources.
+        return StateMismatch(
+            error.message,
+            hint=f"if the pipeline has never run, run {self._delete_state}; or, {error.hint}",
         )
 
     def deleted(self, problem: str, topic: str, *, is_state: bool) -> StateMismatch:
         """Build the error for a source or a state topic that has been deleted."""
-        error = self.start_over(problem, is_state_deleted=is_state)
+        error = self.start_over(problem)
         if is_state or topic in self._work.regrouped:
             undo = self._rewind_to_point
         else:

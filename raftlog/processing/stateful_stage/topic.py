@@ -247,9 +247,7 @@ class StateTopic:
         elif state_partitions < self.partitions:
             raise self.advice.repartitioned(self._partition_counts, state_partitions)
         elif state_partitions > self.partitions and has_keyed_state:
-            raise self.advice.start_over(
-                f"{self.name!r} has {state_partitions} partitions, but the source has {self.partitions}"
-            )
+            raise self.advice.too_many_partitions(state_partitions, self.partitions)
 
     def _check_sources(self) -> None:
         if len(set(self._partition_counts.values())) > 1:

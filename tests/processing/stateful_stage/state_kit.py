@@ -66,13 +66,11 @@ class StateWorld(TransactionWorld):
         commands = re.findall(r"`raftlog (\w+ \w+) (\S+?)(?: --\w+ (\S+))? --cluster sim`", advice)
         assert commands
         for command, name, option in commands:
-            is_optional = command == "groups delete" and "if the group exists" in advice
-            if is_optional and name not in self.ask(lambda log: log.groups()):
-                continue
             self.ask(
                 {
                     "topics delete": lambda log, name=name: log.delete_topic(name),
                     "groups delete": lambda log, name=name: log.delete_group(name),
+                    "groups rewind": lambda log, name=name, to=option: log.rewind_group(name, to),
                     "topics create": lambda log, name=name, n=option: log.create_topic(name, int(n)),
                     "topics alter": lambda log, name=name, to=option: log.alter_topic(
                         name, dict([to.split("=")])

@@ -363,8 +363,18 @@ def test_a_state_topic_that_is_not_compacted(world: StateWorld) -> None:
 def test_a_state_topic_with_too_many_partitions(world: StateWorld) -> None:
     world.ask(lambda log: log.create_topic("g.state", 2, config={"cleanup_policy": "compact"}))
     world.add("a")
-    world.follow(mismatch(world, "has 2 partitions, but the source has 1"))
+    world.follow(mismatch(world, "has 2 partitions, but the source has 1").split("; or,")[0])
     assert world.count().records_out == 1
+
+
+def test_a_source_that_is_recreated_with_fewer_partitions(world: StateWorld) -> None:
+    for partitions in (2, 1):
+        world.ask(lambda log: log.delete_topic("in"))
+        world.ask(lambda log, partitions=partitions: log.create_topic("in", partitions))
+        world.add("a")
+        if partitions == 1:
+            world.follow(mismatch(world, "has 2 partitions, but the source has 1").split("; or,")[1])
+        assert world.count().records_out == 1
 
 
 def test_a_state_topic_that_is_deleted_while_the_pipeline_runs(world: StateWorld) -> None:
