@@ -98,6 +98,8 @@ def _values(table: pa.Table, layout: Layout) -> pa.LargeBinaryArray:
         )
 
     table, non_field_columns = _prepare_fields(table, layout, origin, record_columns)
+    if layout.schema is None:
+        table = _with_uuids_as_text(table)
 
     if is_tombstone is None:
         return values_of(table, layout.schema, non_field_columns)
@@ -133,6 +135,13 @@ def _prepare_fields(
             table = _with_field_names(table, origin.naming, non_field_columns)
             non_field_columns = [TOMBSTONE_COLUMN]
     return table, non_field_columns
+
+
+def _with_uuids_as_text(table: pa.Table) -> pa.Table:
+    for index, field in enumerate(table.schema):
+        if field.type == pa.uuid():
+            table = table.set_column(index, field.name, _as_text(table.column(index)).cast(pa.large_string()))
+    return table
 
 
 def _with_integers(table: pa.Table, origin: Origin | None) -> pa.Table:
@@ -186,9 +195,14 @@ def _schema_has_tombstone_field(table: pa.Table, layout: Layout) -> bool:
 
 def _keys(table: pa.Table, layout: Layout, name: str) -> pa.LargeBinaryArray:
     keys = layout.keys
+    column = column_of(table, name, "key")
     if keys is None:
-        return _bytes(pa.table({name: _as_text(column_of(table, name, "key"))}), name, "key")
-    column_of(table, name, "key")
+        if pa.types.is_floating(column.type) and len(column):
+            raise InvalidRecord(
+                f"keys must be strings, bytes, integers or UUIDs, but their column holds {column.type}",
+                hint='pandas turns integers with missing values into floats, which astype("Int64") undoes',
+            )
+        return _bytes(pa.table({name: _as_text(column)}), name, "key")
     if layout.origin is not None:
         column = layout.origin.restore(table.select([name]), {} if keys == "json" else None).column(0)
         table = table.set_column(table.column_names.index(name), name, column)
@@ -205,6 +219,8 @@ def _as_text(keys: pa.ChunkedArray) -> pa.ChunkedArray | pa.Array:
         return keys.cast(pa.large_string())
     if keys.type != pa.uuid():
         return keys
+    if not len(keys):
+        return pa.array([], pa.large_binary())
 
     storage = keys.combine_chunks().storage
     raw = storage.fill_null(bytes(16))

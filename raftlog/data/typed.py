@@ -442,7 +442,10 @@ def values_of(
         InvalidRecord: A row does not match the schema.
     """
     if schema is None:
-        schema = _json_schema_of_columns(table, left_out={*non_field_columns, ERROR, VALUE, RAW_KEY})
+        left_out = {*non_field_columns, ERROR, RAW_KEY}
+        if not _has_own_value_column(table):
+            left_out.add(VALUE)
+        schema = _json_schema_of_columns(table, left_out)
     schema.check_writable()
     columns, fields_from_table = _fields_of_rows(table, schema)
 
@@ -460,6 +463,16 @@ def values_of(
 
     values = spread(schema.encode(take_rows(columns, np.flatnonzero(is_encoded))), is_encoded)
     return values if raw is None else pc.coalesce(values, raw)
+
+
+def _has_own_value_column(table: pa.Table) -> bool:
+    """Return whether ``_value`` holds the user's data, as in InfluxDB's exports, and not the bytes of invalid
+    records.
+    """
+    if VALUE not in table.column_names or ERROR in table.column_names:
+        return False
+    kind = table.column(VALUE).type
+    return not (pa.types.is_null(kind) or pa.types.is_binary(kind) or pa.types.is_large_binary(kind))
 
 
 def _json_schema_of_columns(table: pa.Table, left_out: set[str | None]) -> ValueSchema:
@@ -526,6 +539,9 @@ def plain_column(table: pa.Table, name: str) -> pa.Array:
     array = _combine_chunks(table.column(name))
     if not isinstance(array.type, pa.BaseExtensionType):
         return array
+
+    if array.type.extension_name == "pandas.period":  # Its storage has numbers, such as 648 for 2024-01.
+        return pa.array(array.to_pandas().astype("string"))
 
     shape = getattr(array.type, "shape", None)
     # Only tensor types have a shape.

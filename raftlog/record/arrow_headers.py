@@ -46,7 +46,8 @@ def timestamps_of(column: pa.ChunkedArray, name: str, null_ms: int) -> Integers:
     elif not (kinds.is_integer(column.type) or kinds.is_null(column.type)):
         raise InvalidRecord(
             f"column {name!r} holds {column.type}, but a timestamp must be an integer (milliseconds) or "
-            "an Arrow timestamp"
+            "an Arrow timestamp",
+            hint="convert it first, for example with pandas.to_datetime or a cast to polars.Datetime",
         )
 
     try:

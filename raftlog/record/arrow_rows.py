@@ -143,6 +143,13 @@ class ArrowRows:
             greatest_ms = int(timestamps_ms[start : start + count].max())
         return compressed(compression, (records,), count, first_ms, greatest_ms), start + count
 
+    @property
+    def first_timestamp_ms(self) -> int | None:
+        """The timestamp of the first record, or None if there is a column of timestamps without any."""
+        if not isinstance(self._timestamps, np.ndarray):
+            return self._timestamps
+        return int(self._timestamps[0]) if len(self._timestamps) else None
+
     def _timestamp_deltas(self, start: int, count: int) -> Integers | None:
         """Return the timestamp deltas of the ``count`` records from index ``start`` on, which form one batch.
         Return None if all records share one timestamp.

@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Any, Final, Unpack
 
 import msgspec
 
+from raftlog.client.producer.core import plain_integer
 from raftlog.client.settings import ProcessSettings
 from raftlog.client.work.work import Output
 from raftlog.errors import ConfigError, StateMismatch
@@ -17,7 +19,7 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.planning.stages import plan_stages, with_batch_format
 from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.stored_state.layout import PROGRESS_KEY
-from raftlog.record.encoding import encode_key, encode_value
+from raftlog.record.encoding import check_is_list, encode_key, encode_value
 from raftlog.record.types import GivenHeaders, Record
 from raftlog.regrouping import Source
 from raftlog.stateful import FOREVER, span_ms
@@ -145,7 +147,7 @@ class ProcessDriver:
         key: bytes | str | int | None = None,
         *,
         topic: str | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
         headers: GivenHeaders = (),
     ) -> list[Record[bytes]]:
         """Process a record, and return its outputs together with those of any timers that fire as a result.
@@ -172,17 +174,24 @@ class ProcessDriver:
         keys: Sequence[bytes | str | int | None] | None = None,
         *,
         topic: str | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
     ) -> list[Record[bytes]]:
         """Process several records like :meth:`send`. A function with ``batch_size`` receives them
         together.
         """
+        check_is_list(values, "values", "record")
+        check_is_list(keys, "keys", "record")
         for value, key in list(zip(values, [None] * len(values) if keys is None else keys, strict=True)):
             self._receive(value, key, topic, timestamp_ms, ())
         return self._run()
 
     def _receive(
-        self, value: Any, key: Any, topic: str | None, timestamp_ms: int | None, headers: GivenHeaders
+        self,
+        value: Any,
+        key: Any,
+        topic: str | None,
+        timestamp_ms: int | datetime | None,
+        headers: GivenHeaders,
     ) -> None:
         if topic is None and len(self._sources) == 1:
             topic = self._sources[0]
@@ -193,7 +202,8 @@ class ProcessDriver:
 
         value = None if value is None else encode_value(value)
         encoded_key = None if key is None else encode_key(key)
-        (given,) = ProducerCheck.checked([Output(value, encoded_key, topic, headers, None, timestamp_ms)])
+        time_ms = plain_integer(timestamp_ms)
+        (given,) = ProducerCheck.checked([Output(value, encoded_key, topic, headers, None, time_ms)])
         self._deliver(self._record_of(given, topic, self._input_counts))
 
     def _deliver(self, record: Record) -> None:

@@ -75,9 +75,10 @@ def test_a_serializer_still_gets_strings(log, topic):
 def test_what_is_not_a_list_of_records_is_rejected(log, topic):
     frame = pd.DataFrame({"n": [1]})
     with log.producer() as producer, log.queue(topic) as queue:
-        for values, keys in ((frame, None), (frame[:0], None), (["v"], frame), (["v"], bytearray(b"k"))):
+        for keys in (frame, bytearray(b"k")):
             with pytest.raises(InvalidRecord, match="one item per record"):
-                producer.send_batch(topic, values, keys)
+                producer.send_batch(topic, ["v"], keys)
+        for values, keys in ((frame, None), (frame[:0], None), (["v"], frame), (["v"], bytearray(b"k"))):
             with pytest.raises(InvalidRecord, match="one item per task"):
                 queue.put_many(values, keys=keys)
         producer.send_batch(topic, frame.to_dict("records"))
@@ -168,3 +169,13 @@ def test_send_batch_encodes_each_item_before_it_reads_the_next(world: SimWorld, 
     expected = [b'{"step":%d}' % step for step in range(5)]
     assert [record.value for record in records] == expected
     assert [record.key for record in records] == (expected if has_serializer else [None] * 5)
+
+
+def test_an_async_serde_is_rejected(log, topic):
+    async def convert(value):
+        return value
+
+    with pytest.raises(raftlog.errors.ConfigError, match="a deserializer must be a regular function"):
+        log.consumer(topic, value_deserializer=convert)
+    with pytest.raises(raftlog.errors.ConfigError, match="a serializer must be a regular function"):
+        log.producer(value_serializer=convert)

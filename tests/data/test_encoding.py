@@ -130,7 +130,7 @@ def test_large_values_make_several_batches() -> None:
             InvalidRecord,
             "column 'v': a record's value must be bytes, but this column holds int64",
         ),
-        ({"v": [b""], "k": [1]}, {"key": "k"}, InvalidRecord, "column 'k': a record's key must be bytes"),
+        ({"v": [b""], "k": [True]}, {"key": "k"}, InvalidRecord, "column 'k': a record's key must be bytes"),
         ({"v": [b""], "h": [b"x"]}, {"headers": "h"}, InvalidRecord, "column 'h' holds binary, but headers"),
         ({"v": [b""], "t": ["now"]}, {"timestamp": "t"}, InvalidRecord, "column 't' holds string"),
         ({"v": [b""]}, {"headers": "h"}, ConfigError, "headers='h' is not a column; the columns are v"),
