@@ -442,14 +442,16 @@ class Log(
         self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Retry dead letters. See :meth:`raftlog.Log.retry_dead_letters`."""
-        admin = DeadLetterAdmin(self._cluster, topic, source, group, stored_watermarks)
-        return await admin.finish(letters, retry=True)
+        return await self._dead_letter_admin(topic, source, group).finish(letters, retry=True)
 
     async def remove_dead_letters(
         self, topic: str, letters: Letters, *, source: str | None = None, group: str | None = None
     ) -> list[LetterOutcome]:
         """Remove dead letters. See :meth:`raftlog.Log.remove_dead_letters`."""
         return await DeadLetterAdmin(self._cluster, topic, source, group).finish(letters, retry=False)
+
+    def _dead_letter_admin(self, topic: str, source: str | None, group: str | None) -> DeadLetterAdmin:
+        return DeadLetterAdmin(self._cluster, topic, source, group, stored_watermarks)
 
     def _note_closer(self, caller: FrameType | None) -> None:
         """Tell the consumers who closes them, which decides what ``auto_commit`` commits."""

@@ -72,12 +72,13 @@ from raftlog.net.rpc import (
 from raftlog.net.rpc_queues import RUNNING
 from raftlog.net.rpc_transactions import OpenTransactionsRequest
 from raftlog.processing.state_lookup import window_results
-from raftlog.queues.dead_letter_admin import DeadLetter, LetterOutcome
+from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome
+from raftlog.queues.previews import preview_letters, preview_task_removal, preview_task_retry
 from raftlog.queues.running import FLUSH_GRACE_S
 from raftlog.queues.sync_queue import Queue
 from raftlog.queues.sync_work import WorkThreads
 from raftlog.queues.task import TaskId
-from raftlog.queues.task_admin import TaskDetails, Unfinished
+from raftlog.queues.task_admin import TaskAdmin, TaskDetails, Unfinished
 from raftlog.queues.task_ids import OriginalIds
 from raftlog.util.backoff import DELAY_MAX_S
 
@@ -108,7 +109,8 @@ __all__ = [  # noqa: RUF022 - by subject
     "RECORD_OVERHEAD", "DeadLetterTopics", "plain_dead_letter", "dead_letter_topic_for",
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
-    "TaskDetails", "Unfinished", "issue_task_id",
+    "TaskDetails", "Unfinished", "issue_task_id", "TaskAdmin", "dead_letter_admin", "preview_letters",
+    "preview_task_removal", "preview_task_retry",
 ]  # fmt: skip
 
 
@@ -124,6 +126,11 @@ def client_of(log: Log) -> ProcessClient:
 def cluster_of(log: aio.Log) -> ClusterClient:
     """Return an async Log's cluster client on the running event loop. Raise Closed if the Log is closed."""
     return log._connected()
+
+
+def dead_letter_admin(log: aio.Log, topic: str, source: str | None, group: str | None) -> DeadLetterAdmin:
+    """Return the object through which a Log lists, retries and removes a topic's dead letters."""
+    return log._dead_letter_admin(topic, source, group)
 
 
 def send_encoded(producer: Producer, topic: str, partition: int | None, batch: bytes, records: int) -> None:

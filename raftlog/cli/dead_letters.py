@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
@@ -11,7 +12,7 @@ from raftlog.cli.details import AfterOption, LimitOption, preview, print_details
 from raftlog.cli.flags import flag_option
 from raftlog.cli.format import json_of
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.questions import ask
+from raftlog.cli.previews import confirm_and_apply
 from raftlog.cli.queues import FromOption, TopicArgument, YesOption, report_failed_dead_letters, retry_summary
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
@@ -19,7 +20,7 @@ from raftlog.cli.times import say_time
 from raftlog.util.visible import visible
 
 if TYPE_CHECKING:
-    from raftlog.queues.dead_letter_admin import LetterOutcome
+    from raftlog.queues.dead_letter_admin import LetterOutcome, Offsets
 
 app = typer.Typer(
     help="List, show, retry and remove the records of processors and queues that have failed permanently.",
@@ -31,6 +32,14 @@ LettersArgument = Annotated[
     typer.Argument(metavar="[LETTER]...", help="Ids of dead letters, as listed (for example 0:12)."),
 ]
 AllOption = Annotated[bool, flag_option("--all", help="Select all current dead letters.")]
+BeforeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--before",
+        metavar="LETTER",
+        help="With --all: select only the dead letters before this id in its partition. Repeatable.",
+    ),
+]
 GroupOption = Annotated[
     str | None, typer.Option("--group", metavar="GROUP", help="Select only the dead letters of this group.")
 ]
@@ -122,6 +131,7 @@ def retry(
     topic: TopicArgument,
     letters: LettersArgument = None,
     every: AllOption = False,
+    before: BeforeOption = None,
     group: GroupOption = None,
     source: FromOption = None,
     cluster: ClusterOption = "default",
@@ -150,8 +160,11 @@ def retry(
     rows of an as_of join's table can always be retried. A dead letter that is rejected stays listed.
     """
     chosen = _selected_dead_letters(letters, every)
+    within = _offsets_before(before, every)
     with connected(ctx, cluster) as log:
-        outcomes = log.retry_dead_letters(topic, chosen, source=source, group=group)
+        outcomes = log._call(
+            log._dead_letter_admin(topic, source, group).finish(chosen, retry=True, within=within)
+        )
     _print_outcomes(outcomes, retry_summary(outcomes, topic) if every else None, as_json)
 
 
@@ -161,6 +174,7 @@ def remove(
     topic: TopicArgument,
     letters: LettersArgument = None,
     every: AllOption = False,
+    before: BeforeOption = None,
     group: GroupOption = None,
     source: FromOption = None,
     cluster: ClusterOption = "default",
@@ -170,12 +184,23 @@ def remove(
     """Discard dead letters, so that they can no longer be listed or retried. Their records remain in the
     dead-letter topic until retention removes them.
     """
+    from raftlog.queues.previews import preview_letters
+
     chosen = _selected_dead_letters(letters, every)
-    if every and not yes:
-        owner = f"queue {topic}" if group is None else f"group {group} in topic {topic}"
-        ask(f"Remove all dead letters of {owner}?")
+    within = _offsets_before(before, every)
     with connected(ctx, cluster) as log:
-        outcomes = log.remove_dead_letters(topic, chosen, source=source, group=group)
+        admin = partial(log._dead_letter_admin, topic, source, group)
+        if yes or not every:
+            outcomes = log._call(admin().finish(chosen, retry=False, within=within))
+        elif log.dead_letters(topic, source=source, limit=1, group=group):
+            outcomes = confirm_and_apply(
+                log,
+                lambda: preview_letters(admin(), None, retry=False, within=within),
+                f"Remove these dead letters of topic {topic}?",
+                asks=True,
+            )
+        else:
+            outcomes = []
 
     removed = sum(outcome.refusal is None for outcome in outcomes)
     summary = f"{removed} dead letters were removed" if every else None
@@ -186,6 +211,14 @@ def _selected_dead_letters(letters: list[str] | None, every: bool) -> Literal["a
     if bool(letters) == every:
         raise typer.BadParameter("specify either dead letter ids or --all, but not both")
     return letters or "all"
+
+
+def _offsets_before(before: list[str] | None, every: bool) -> Offsets | None:
+    from raftlog.queues.dead_letter_admin import offsets_before
+
+    if before and not every:
+        raise typer.BadParameter("--before requires --all")
+    return offsets_before(before) if before else None
 
 
 def _print_outcomes(outcomes: Sequence[LetterOutcome], summary: str | None, as_json: bool) -> None:

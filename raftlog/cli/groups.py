@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -14,6 +15,7 @@ from raftlog.cli.advice import suggest
 from raftlog.cli.completion import complete_group, complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.previews import confirm_and_apply
 from raftlog.cli.questions import ask
 from raftlog.cli.restoring import is_at_terminal, rewind_group, with_restore_point
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from raftlog.client.admin.event_time import EventTimeDescription
     from raftlog.client.admin.groups import ResetTo
     from raftlog.client.admin.stages import StageRow
+    from raftlog.client.consumer.offsets import PartitionName
     from raftlog.record.types import TopicPartition
 
 app = typer.Typer(help="List, describe, delete, reset and rewind consumer groups.", no_args_is_help=True)
@@ -302,6 +305,7 @@ def _offsets_table(group: GroupDescription) -> Table:
     return rows
 
 
+_OFFSETS_BY_PARTITION: Final = re.compile(r"[0-9]+=[0-9]+(,[0-9]+=[0-9]+)*")
 _UUID_CHARS: Final = 36
 _STATE_TIMEOUT_S: Final = 10.0
 _PROCESSOR_STATES: Final = {
@@ -412,6 +416,7 @@ def delete(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a group and its committed offsets. The group must have no members."""
+    from raftlog.client.admin.previews.groups import GroupPreviews
 
     with connected(ctx, cluster) as log:
         stages = PipelineLayout.find(group, log.topics()).stages
@@ -422,10 +427,10 @@ def delete(
                 hint=f"delete it with {suggest('raftlog queues delete', 'TOPIC', group=group)}",
             )
 
-        if not yes:
-            more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""
-            ask(f"Delete group {group} and all offsets it has committed{more}?")
-        with_restore_point(partial(log.delete_group, group), asks=not yes)
+        more = f", with the stages {', '.join(stages)}, their topics and all state" if stages else ""
+        preview = partial(GroupPreviews(log._connected().cluster).deletion, group)
+        question = f"Delete group {group} and all offsets it has committed{more}?"
+        confirm_and_apply(log, preview, question, asks=not yes)
     console().print(f"group {group} is deleted", markup=False)
 
 
@@ -442,7 +447,8 @@ def reset(
             "--to",
             metavar="earliest|latest|TIME|OFFSET",
             help="The new position: the earliest record, the end, an offset (for each partition in "
-            f"--partition), or the first record at or after a time. A time is {TIMES_HELP}.",
+            "--partition), offsets by partition such as 0=12,1=40, or the first record at or after a time. "
+            f"A time is {TIMES_HELP}.",
         ),
     ],
     cluster: ClusterOption = "default",
@@ -459,21 +465,27 @@ def reset(
         ),
     ] = None,
     as_json: JsonOption = False,
-    yes: Annotated[
-        bool, flag_option("--yes", "-y", help="Do not ask if no restore point can be taken.")
-    ] = False,
+    yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
-    """Change a group's committed offsets for a topic. The group must have no members."""
+    """Change a group's committed offsets for a topic. The group must have no members.
+
+    On a terminal, the command first says how many records the group will skip or read again. A group with
+    state cannot be moved back; use `raftlog groups rewind` for that.
+    """
+    from raftlog.client.admin.previews.groups import GroupPreviews
+
     target = _parse_reset_target(to, topic, partitions)
     # An integer is a time in milliseconds. Offsets come as a dict by partition.
     if isinstance(target, int):
         typer.echo(f"resetting to the first records at or after {say_time(target)}", err=True)
 
     with connected(ctx, cluster) as log:
+        previews = GroupPreviews(log._connected().cluster)
+        preview = partial(previews.reset, group, topic, target, create=bool(create))
         try:
-            # ``with_restore_point`` makes the change undoable, and asks or warns if no point can be taken.
-            change = partial(log.reset_offsets, group, topic, target, create=bool(create))
-            offsets = with_restore_point(change, asks=not yes and is_at_terminal())
+            offsets = confirm_and_apply(
+                log, preview, f"Reset group {group}?", asks=not yes and is_at_terminal()
+            )
         except UnknownGroup as error:
             if create is not None or not is_at_terminal():
                 raise UnknownGroup(error.message, hint="to create the group, pass --create") from None
@@ -615,6 +627,12 @@ def _parse_reset_target(text: str, topic: str, partitions: list[int] | None) -> 
         return {(topic, partition): int(text) for partition in partitions}
     if partitions:
         raise ConfigError(f"--partition requires an offset in --to, got {text!r}")
+    if topic and _OFFSETS_BY_PARTITION.fullmatch(text):
+        pairs = [pair.split("=") for pair in text.split(",")]
+        offsets: dict[PartitionName, int] = {(topic, int(index)): int(offset) for index, offset in pairs}
+        if len(offsets) < len(pairs):
+            raise ConfigError(f"--to must name each partition only once, got {text!r}")
+        return offsets
 
     if text in ("earliest", "start", "beginning"):
         return "earliest"

@@ -13,8 +13,7 @@ from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.interrupts import warn_if_interrupted
 from raftlog.cli.names import QuietOption, print_names
-from raftlog.cli.questions import ask
-from raftlog.cli.restoring import with_restore_point
+from raftlog.cli.previews import confirm_and_apply
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
@@ -193,16 +192,15 @@ def reset(
     yes: YesOption = False,
 ) -> None:
     """Restart a queue from its earliest record, or skip to its end. The queue must have no workers."""
+    from raftlog.client.admin.previews.queues import QueuePreviews
+
     if to not in ("earliest", "latest"):
         raise ConfigError(f"--to must be earliest or latest, got {to!r}")
     with connected(ctx, cluster) as log:
-        described = log.describe_queue(topic, group)
-        if not yes:
-            what = "run all of its tasks again" if to == "earliest" else f"drop {described.size:,} tasks"
-            ask(f"Reset queue {topic}, and {what}?")
-        change = partial(log.reset_queue, topic, cast(Literal["earliest", "latest"], to), group)
-        with warn_if_interrupted(partial(_half_done_warning, topic, "reset")):
-            with_restore_point(change, asks=not yes)
+        position = cast(Literal["earliest", "latest"], to)
+        preview = partial(QueuePreviews(log._connected().cluster).reset, topic, position, group)
+        guard = warn_if_interrupted(partial(_half_done_warning, topic, "reset"))
+        confirm_and_apply(log, preview, f"Reset queue {topic}?", asks=not yes, during=guard)
     console().print(f"queue {topic} was reset to the {to} record", markup=False)
 
 
@@ -218,12 +216,12 @@ def delete(
 
     The topic and its records are kept. If the queue is used again, it starts from the first record.
     """
+    from raftlog.client.admin.previews.queues import QueuePreviews
+
     with connected(ctx, cluster) as log:
-        described = log.describe_queue(topic, group)
-        if not yes:
-            ask(f"Delete the state of queue {topic}, which has {described.size:,} unfinished tasks?")
-        with warn_if_interrupted(partial(_half_done_warning, topic, "deleted")):
-            with_restore_point(partial(log.delete_queue, topic, group), asks=not yes)
+        preview = partial(QueuePreviews(log._connected().cluster).deletion, topic, group)
+        guard = warn_if_interrupted(partial(_half_done_warning, topic, "deleted"))
+        confirm_and_apply(log, preview, f"Delete the state of queue {topic}?", asks=not yes, during=guard)
     console().print(f"queue {topic} of group {group} is deleted", markup=False)
 
 

@@ -139,14 +139,12 @@ def _outputs(plan: RewoundGroup) -> Iterator[str]:
         yield "later pipelines that read these outputs must be rewound to the same point, and must skip them"
 
 
-def confirm_deletion(question: str, note: str, *, yes: bool) -> None:
-    """Print whether the deletion can be undone, and ask for confirmation unless ``yes`` is set. With ``yes``
-    and no archive, print nothing.
-    """
+def say_if_restorable(log: Log, topic: str, *, is_whole: bool, yes: bool) -> None:
+    """Print whether a deletion can be undone. With ``yes`` and no archive, print nothing."""
+    log.describe_topic(topic)  # Raise UnknownTopic before anything is printed.
+    note = restorable_until(log, topic, is_whole=is_whole)
     if not yes or note != _NO_ARCHIVE:
         say(note)
-    if not yes:
-        ask(question)
 
 
 def is_at_terminal() -> bool:

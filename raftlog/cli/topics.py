@@ -13,11 +13,11 @@ from raftlog.cli.completion import complete_topic
 from raftlog.cli.flags import flag_option
 from raftlog.cli.health import DESCRIBE_TIMEOUT_S, WAITING_FOR_BROKERS
 from raftlog.cli.names import QuietOption, print_names
+from raftlog.cli.previews import confirm_and_apply
 from raftlog.cli.restoring import (
-    confirm_deletion,
     is_at_terminal,
-    restorable_until,
     restore_topic,
+    say_if_restorable,
     with_restore_point,
 )
 from raftlog.cli.session import (
@@ -337,6 +337,8 @@ def delete_records(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic's oldest records."""
+    from raftlog.client.admin.previews.topics import TopicPreviews
+
     target = _parse_before(before, topic, partitions)
     # An integer is a time in milliseconds. Offsets come as a dict by partition.
     if isinstance(target, int):
@@ -347,10 +349,9 @@ def delete_records(
         what = f"the records below offset {before}"
 
     with connected(ctx, cluster) as log:
-        log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
-        note = restorable_until(log, topic, is_whole=False)
-        confirm_deletion(f"Delete {what} in topic {topic}?", note, yes=yes)
-        start_offsets = with_restore_point(partial(log.delete_records, topic, target), asks=not yes)
+        say_if_restorable(log, topic, is_whole=False, yes=yes)
+        preview = partial(TopicPreviews(log._connected().cluster).record_deletion, topic, target)
+        start_offsets = confirm_and_apply(log, preview, f"Delete {what} in topic {topic}?", asks=not yes)
 
     rows = Table("partition", "begins at", right=frozenset({"partition", "begins at"}))
     for place, offset in sorted(start_offsets.items()):
@@ -387,11 +388,12 @@ def delete(
     yes: Annotated[bool, flag_option("--yes", "-y", help="Do not ask for confirmation.")] = False,
 ) -> None:
     """Delete a topic and every record in it."""
+    from raftlog.client.admin.previews.topics import TopicPreviews
+
     with connected(ctx, cluster) as log:
-        log.describe_topic(topic)  # Raise UnknownTopic before prompting the user.
-        note = restorable_until(log, topic, is_whole=True)
-        confirm_deletion(f"Delete topic {topic} and every record in it?", note, yes=yes)
-        with_restore_point(partial(log.delete_topic, topic), asks=not yes)
+        say_if_restorable(log, topic, is_whole=True, yes=yes)
+        preview = partial(TopicPreviews(log._connected().cluster).deletion, topic)
+        confirm_and_apply(log, preview, f"Delete topic {topic} and every record in it?", asks=not yes)
     console().print(f"topic {topic} is deleted")
 
 

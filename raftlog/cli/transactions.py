@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import time
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from raftlog.cli.flags import flag_option
-from raftlog.cli.questions import ask
-from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
+from raftlog.cli.previews import confirm_and_apply
+from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
 from raftlog.util.units import format_duration, format_rounded_duration
 
 if TYPE_CHECKING:
-    from raftlog.api.log import Log
     from raftlog.client.admin.transactions import TransactionDescription
 
 app = typer.Typer(help="List, describe and abort transactions.", no_args_is_help=True)
@@ -174,6 +174,8 @@ def abort(
     """Abort the open transaction of a transactional id, or a hanging transaction in one partition. To find
     hanging transactions, use `list --topic`.
     """
+    from raftlog.client.admin.previews.transactions import TransactionPreviews
+
     # A hanging transaction is open in a partition although no transactional id owns it, so these four options
     # identify it instead. Exactly one of the two ways must be used.
     names_hanging = any(option is not None for option in (topic, partition, producer_id, epoch))
@@ -183,31 +185,20 @@ def abort(
         )
 
     with connected(ctx, cluster) as log:
+        previews = TransactionPreviews(log._connected().cluster)
         if transactional_id is not None:
-            _abort_by_id(log, transactional_id, yes=yes)
+            preview = partial(previews.abort, transactional_id)
+            question = f"Abort the transaction of {transactional_id}?"
         else:
             if topic is None or partition is None or producer_id is None or epoch is None:
                 raise ConfigError(
                     "aborting a hanging transaction needs all of --topic, --partition, --producer-id and "
                     "--epoch"
                 )
-            if not yes:
-                ask(f"Abort the hanging transaction in {topic}[{partition}]?")
-            log.abort_hanging_transaction(topic, partition, producer_id, epoch)
+            preview = partial(previews.abort_hanging, topic, partition, producer_id, epoch)
+            question = f"Abort the hanging transaction in {topic}[{partition}]?"
+        confirm_and_apply(log, preview, question, asks=not yes)
     console().print("the transaction is aborted")
-
-
-def _abort_by_id(log: Log, transactional_id: str, *, yes: bool) -> None:
-    # Raise UnknownTransactionalId before prompting the user.
-    transaction = log.describe_transaction(transactional_id)
-    if not yes:
-        ask(f"Abort the open transaction of {transactional_id} ({transaction.state})?")
-        # The transaction may have ended during the prompt.
-        transaction = log.describe_transaction(transactional_id)
-
-    log.abort_transaction(transactional_id)
-    if transaction.state not in ("ongoing", "prepare_abort"):
-        say(f"warning: {transactional_id} had no open transaction ({transaction.state})")
 
 
 def _format_age(start_ms: int) -> str:

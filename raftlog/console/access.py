@@ -44,6 +44,8 @@ async def access(request: web.Request) -> web.Response:
         rows = _users(security)
     elif kind == "permissions":
         rows = [_permission(acl) for acl in sorted(security.acls)]
+        if "user" in request.query:
+            rows = [row for row in rows if row["user"] == request.query["user"]]
     else:
         rows = [_quota(quota) for quota in security.quotas]
 

@@ -1,21 +1,29 @@
 """The endpoints that plan (preview) and run actions.
 
-An action is a change to the cluster, such as deleting a topic. It runs only if its preview still matches the
-one that the user confirmed.
+An action is a change to the cluster, such as deleting a topic. These endpoints are the console's only way to
+make a change, and they apply only a plan that the user has seen.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from aiohttp import web
 
-from raftlog.console.actions import access, queues, records, topics, transactions
-from raftlog.console.actions.action import Action
+from raftlog.console.actions import access, groups, queues, records, topics, transactions
+from raftlog.console.actions.action import Action, Confirmation
+from raftlog.console.actions.shown_plans import OutcomeUnknown, ShownPlans
 from raftlog.console.site import PLAN_PATH_PREFIX, SITE, decode_body, json_response
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, RaftlogError
 
 routes = web.RouteTableDef()
+
+PLANS: Final = web.AppKey("plans", ShownPlans)
+BODY_BYTES_MAX: Final = 4 << 20
+"""The size limit of a request. It leaves room for the largest value that the console shows, typed in hex."""
+_STATUS_OUTCOME_UNKNOWN: Final = 504
 
 ACTIONS: Final[dict[str, type[Action]]] = {
     "create-topic": topics.CreateTopic,
@@ -23,6 +31,7 @@ ACTIONS: Final[dict[str, type[Action]]] = {
     "delete-topic": topics.DeleteTopic,
     "send-record": records.SendRecord,
     "send-again": records.SendAgain,
+    "reset-group": groups.ResetGroup,
     "retry-task": queues.RetryTask,
     "remove-task": queues.RemoveTask,
     "revive-letters": queues.ReviveDeadLetters,
@@ -44,38 +53,42 @@ async def plan(request: web.Request) -> web.Response:
 
     This endpoint changes nothing. It uses POST only because an action can be too large for a URL.
     """
-    action = await _action(request)
-    preview = await action.plan(request.app[SITE])
-    return json_response({"plan": preview, "seal": preview.seal})
+    name = request.match_info["action"]
+    if name not in ACTIONS:
+        raise ConfigError(f"unknown action {name[:40]!r}")
+    action = await decode_body(request, ACTIONS[name])
+    site = request.app[SITE]
+    with _advice_in_message():
+        planned = await action.plan(site)
+    can_confirm = site.may_write and not planned.obstacle
+    seal = request.app[PLANS].add(action, planned) if can_confirm else ""
+    return json_response({"plan": planned.shown(), "seal": seal})
 
 
 @routes.post("/api/do/{action}")
 async def run(request: web.Request) -> web.Response:
-    """Run the action in the request body.
+    """Apply the plan that the query parameter ``seal`` identifies.
 
-    The query parameter ``seal`` is the hash of the plan that the user saw, and ``typed`` is the name that the
-    user typed as confirmation.
+    The parameter ``typed`` is the name that the user typed as confirmation, and the body is a Confirmation.
     """
-    site = request.app[SITE]
-    action = await _action(request)
-
-    preview = await action.plan(site)
-    if request.query.get("seal") != preview.seal:
-        raise ConfigError(
-            "nothing was done, because the effect of this action has changed since it was shown: review "
-            "it again"
-        )
-    if preview.asks and request.query.get("typed") != preview.asks:
-        raise ConfigError(f"nothing was done: type {preview.asks!r} to confirm")
-
+    confirmation = await decode_body(request, Confirmation)
+    query = request.query
     try:
-        return json_response({"said": await action.run(site)})
-    finally:  # Refresh even after an error, because a failed action may have been partly applied.
-        await site.refresh_after_change()
+        with _advice_in_message():
+            said = await request.app[PLANS].confirm(
+                query.get("seal", ""), query.get("typed", ""), confirmation
+            )
+    except OutcomeUnknown as error:
+        return json_response({"error": "OutcomeUnknown", "message": str(error)}, _STATUS_OUTCOME_UNKNOWN)
+    return json_response({"said": said})
 
 
-async def _action(request: web.Request) -> Action:
-    name = request.match_info["action"]
-    if name not in ACTIONS:
-        raise ConfigError(f"unknown action {name[:40]!r}")
-    return await decode_body(request, ACTIONS[name])
+@contextmanager
+def _advice_in_message() -> Iterator[None]:
+    """Append an error's hint to its message if it names a command. Other hints are meant for programs."""
+    try:
+        yield
+    except RaftlogError as error:
+        if "`raftlog " in error.details.get("hint", "") and error.hint not in error.message:
+            error.message = f"{error.message}: {error.hint}"
+        raise

@@ -95,13 +95,10 @@ async def queue(request: web.Request) -> web.Response:
 
     partitions = paginate(request, described.partitions, lambda row: str(row.partition), _PARTITION_SORTS)
     workers = sorted(described.workers.items(), key=_busiest_first)
-    # A custom dead-letter topic does not exist until it gets its first dead letter.
-    custom = (described.settings or {}).get("dead_letters")
     return json_response(
         {
             "summary": _row(described, site.sampler, POINTS_MAX),
             "settings": described.settings,
-            "dead_letter_topic": custom if custom in sample.topics else None,
             "workers": workers,
             "failing_tasks": described.failing_tasks,
             "partitions": partitions,

@@ -36,7 +36,7 @@ from raftlog.console import (
     topics,
     transactions,
 )
-from raftlog.console.actions import groups as resets
+from raftlog.console.actions.shown_plans import ShownPlans
 from raftlog.console.deployment_watcher import DeploymentWatcher
 from raftlog.console.guard import add_headers, guard
 from raftlog.console.sampler import Sampler
@@ -58,7 +58,6 @@ PAGES: Final = (
     access,
     archive,
     action_routes,
-    resets,
 )
 """The modules that serve the API of the pages. Each module defines ``routes``.
 
@@ -196,12 +195,13 @@ class Console:
 
 def make_app(log: aio.Log, token: str, may_write: bool) -> web.Application:
     """Create the web application. The application closes ``log`` when it shuts down."""
-    app = web.Application(middlewares=[guard(token)])
+    app = web.Application(middlewares=[guard(token)], client_max_size=action_routes.BODY_BYTES_MAX)
     app.on_response_prepare.append(add_headers)
 
     reader = reader_for(log.bootstrap)
     watcher = None if reader is None else DeploymentWatcher(reader, log.name)
     app[SITE] = Site(log, Sampler(log, watcher), may_write, watcher)
+    app[action_routes.PLANS] = ShownPlans(app[SITE])
     app.cleanup_ctx.append(_keep_sampling)
     app.on_shutdown.append(_cancel_streams)
 

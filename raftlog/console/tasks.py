@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 from aiohttp import web
 
+from raftlog.api.extension import dead_letter_admin
 from raftlog.client.admin.queues import WORKERS
 from raftlog.console.listing import DEFAULT_PAGE_SIZE
 from raftlog.console.record_rows import DETAIL_BYTES, to_display_data
@@ -55,15 +56,31 @@ async def task(request: web.Request) -> web.Response:
 
 @routes.get("/api/dead-letters")
 async def dead_letters(request: web.Request) -> web.Response:
-    """Return one page of a queue's dead letters, optionally starting ``after`` a dead letter's id."""
+    """Return one page of the dead letters of a ``group`` or of all, optionally ``after`` an id."""
     query = request.query
     lookup = request.app[SITE].log.dead_letters(
         query.get("topic", ""),
         source=query.get("source"),
         limit=DEFAULT_PAGE_SIZE + 1,
         after=query.get("after"),
+        group=query.get("group"),
     )
     return _page(await _with_timeout(lookup))
+
+
+@routes.get("/api/dead-letters/owner")
+async def dead_letter_owner(request: web.Request) -> web.Response:
+    """Return whether a ``group`` reads a topic as a queue, and the topic that has its dead letters."""
+    log = request.app[SITE].log
+    topic = request.query.get("topic", "")
+    group = request.query.get("group")
+    default = await dead_letter_admin(log, topic, None, group).chosen_source()
+    queues = [queue for queue in await log.describe_queues(topic) if queue.group == group]
+    stored = (queues[0].settings or {}).get("dead_letters") if queues else None
+    # Naming a dead-letter topic also selects the dead letters of other topics in it, so that is done only if
+    # the default is wrong. A custom topic does not exist until it gets its first dead letter.
+    source = stored if stored not in (None, default) and stored in await log.topics() else None
+    return json_response({"is_queue": bool(queues), "source": source, "usual_source": source or default})
 
 
 @routes.get("/api/dead-letter")

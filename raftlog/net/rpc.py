@@ -428,6 +428,8 @@ class CreateTopicRequest(Request[CreateTopicResponse], frozen=True):
     """The broker ids for each partition, with the preferred leader first. If this is empty, the least loaded
     brokers are chosen. The controller may move the replicas later.
     """
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 14
     response = CreateTopicResponse
@@ -870,6 +872,10 @@ class GroupOffset(Struct, frozen=True):
     metadata: str = ""
 
 
+NOT_COMMITTED: Final = -1
+"""Stands for the offset of a partition in which a group has committed none."""
+
+
 class OffsetCommitRequest(Request[Empty], frozen=True):
     """Commits a consumer group's offsets.
 
@@ -893,6 +899,10 @@ class OffsetCommitRequest(Request[Empty], frozen=True):
     point: PointWanted = NO_POINT
     """Whether to take a restore point before committing the offsets. Clients request a restore point only
     when they reset a group's offsets.
+    """
+    expected: list[int] | None = None
+    """For a reset that was previewed, the offset that each item of ``offsets`` replaces, or NOT_COMMITTED.
+    The request is rejected if the group has committed another one since.
     """
 
     api = 41

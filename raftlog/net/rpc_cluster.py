@@ -78,6 +78,10 @@ class AlterTopicRequest(Request[AlterTopicResponse], frozen=True):
     """
     assignment: tuple[tuple[int, ...], ...] = ()
     """The broker ids for each new partition, as in CreateTopicRequest."""
+    topic_id: bytes = b""
+    """If this is not empty, the request is rejected unless the topic has this id."""
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 22
     response = AlterTopicResponse
@@ -98,6 +102,10 @@ class ConfigureTopicRequest(Request[ConfigureTopicResponse], frozen=True):
     replace: bool = False
     """If True, settings that are not listed are reset to their defaults, except for immutable ones."""
     point: PointWanted = POINT_IF_POSSIBLE
+    topic_id: bytes = b""
+    """If this is not empty, the request is rejected unless the topic has this id."""
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 25
     response = ConfigureTopicResponse

@@ -78,6 +78,8 @@ class AlterUserRequest(Request[AlterUserResponse], frozen=True):
     """True if the user must already exist, False if the user must not, and None if either is fine."""
     keep_acls: bool = False
     """If True, a new user may have a name to which ACLs already grant something."""
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 72
     response = AlterUserResponse
@@ -96,6 +98,8 @@ class AlterAclsRequest(Request[AlterAclsResponse], frozen=True):
     removed: tuple[AclFilter, ...] = ()
     allow_everything: bool = False
     """If True, the request may remove the last ACL, after which every user may do everything."""
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 73
     response = AlterAclsResponse
@@ -114,6 +118,8 @@ class AlterQuotaRequest(Request[AlterQuotaResponse], frozen=True):
     client_id: str | None
     limits: dict[str, float | None]
     """The new limits by name. A value of None removes that limit."""
+    is_dry_run: bool = False
+    """If True, the request is checked and rejected as usual, but changes nothing."""
 
     api = 74
     response = AlterQuotaResponse

@@ -72,9 +72,20 @@ _ONLY_OFFSETS: Final = _Positions(has_offsets=True, has_queue=False)
 
 
 class DeadLetterRoutes:
-    """Routes the dead letters of one source topic. It caches what it looks up, so it serves one call only."""
+    """Routes the dead letters of one source topic. It caches what it looks up, so it serves one call only.
 
-    def __init__(self, cluster: ClusterClient, topic: str, read_watermarks: ReadWatermarks | None) -> None:
+    In a dry run, it creates no retry topic.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterClient,
+        topic: str,
+        read_watermarks: ReadWatermarks | None,
+        *,
+        is_dry_run: bool = False,
+    ) -> None:
+        self._is_dry_run = is_dry_run
         self._read_watermarks = read_watermarks
         self._watermarks: dict[str, dict[int, int]] = {}
         self._cluster = cluster
@@ -100,7 +111,7 @@ class DeadLetterRoutes:
         if (processor := await self._processor_for(letter)) is not None:
             return Route(processor)
 
-        topic, group = _origin_of(letter)
+        topic, group = origin_of(letter)
         if topic not in (None, self._topic):
             return Route(None)  # the caller moves a task here from another topic, so no group has had it
 
@@ -267,6 +278,8 @@ class DeadLetterRoutes:
         cluster = self._cluster
         name = retry_topic_for(group, self._topic)
         count = len((await current_topic(cluster, self._topic)).partitions)
+        if self._is_dry_run:
+            return count
 
         if not await exists(cluster, name):
             replicas = await replication_factor_like(cluster, [self._topic])
@@ -298,7 +311,7 @@ def _retriable_timer_kind(letter: Record) -> str | None:
     return timer_kind
 
 
-def _origin_of(letter: Record) -> tuple[str | None, str | None]:
+def origin_of(letter: Record) -> tuple[str | None, str | None]:
     """Return the topic and the group in which a dead letter has failed, or None for what it does not say."""
     headers = dead_letter_headers(letter)
     if not headers:  # a share group uses Kafka's headers

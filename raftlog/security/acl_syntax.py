@@ -72,6 +72,17 @@ def parse_user(text: str) -> str:
     return text
 
 
+def parse_new_user(text: str) -> str:
+    """Validate and return the name of a user who is being added.
+
+    Raises:
+        ConfigError: the name is invalid or reserved, or would look like another name.
+    """
+    if parse_user(text) != text.strip():
+        raise ConfigError(f"a user name must not begin or end with a space, got {text!r}")
+    return text
+
+
 def parse_principal(text: str) -> str:
     """Return the principal for a user name, a principal, or the keyword "everybody".
 

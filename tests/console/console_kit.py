@@ -1,4 +1,4 @@
-"""Test helpers: an HTTP client for the console's API, and a function that creates dead letters."""
+"""Test helpers: an HTTP client for the console's API, and functions that prepare a cluster."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from urllib.parse import urlencode
 
 from waiting import PATIENCE_S, until
 
-from raftlog import Log
+from raftlog import Log, Record
 from raftlog.console.server import Console
 
 
@@ -44,17 +44,18 @@ class Browser:
         return answer.status, found, json.loads(content) if is_json else content
 
     def plan(self, action: str, **fields: Any) -> dict[str, Any]:
-        """Request a preview (plan) of what an action would do. Return it, with its hash under the key
+        """Request a preview (plan) of what an action would do. Return it, with its id under the key
         ``seal``.
         """
+        fields.pop("password", None)
         status, _, content = self.ask(f"/api/plan/{action}", "POST", fields)
         assert status == 200, content
         return {**content["plan"], "seal": content["seal"]}
 
     def do(self, action: str, fields: dict[str, Any], seal: str, typed: str = "") -> tuple[int, Any]:
-        """Run an action, and return the status and body of the response."""
+        """Confirm a plan with the password in ``fields``, and return the response's status and body."""
         path = f"/api/do/{action}?{urlencode({'seal': seal, 'typed': typed})}"
-        status, _, content = self.ask(path, "POST", fields)
+        status, _, content = self.ask(path, "POST", {"password": fields.get("password", "")})
         return status, content
 
     def act(self, action: str, **fields: Any) -> str:
@@ -71,17 +72,54 @@ class Browser:
         return content
 
 
-def make_dead_letters(log: Log, topic: str, values: list[bytes], reason: str = "no such codec") -> list[str]:
-    """Enqueue tasks and fail them so that they become dead letters. Return the task ids."""
+def make_dead_letters(
+    log: Log, topic: str, values: list[bytes | None], reason: str = "no such codec", group: str = "workers"
+) -> list[str]:
+    """Enqueue tasks and fail them so that they become dead letters. Return the task ids.
+
+    The value None fails a task that is already waiting.
+    """
     ids = []
-    with log.queue(topic, retries=0) as queue:
+    with log.queue(topic, group=group, retries=0) as queue:
         for value in values:
-            ids.append(queue.put(value))
+            if value is not None:
+                queue.put(value)
             (task,) = queue.take(timeout=PATIENCE_S)
+            ids.append(task.id)
             with contextlib.suppress(ValueError), task:
                 raise ValueError(reason)
             until(
                 "the task is dead-lettered",
-                lambda: ids[-1] in [each.task for each in log.dead_letters(topic)],
+                lambda: ids[-1] in [each.task for each in log.dead_letters(topic, group=group)],
             )
     return ids
+
+
+def fail(record: Record) -> None:
+    raise ValueError("no such codec")
+
+
+def process_to_dead_letters(log: Log, topic: str, group: str, values: list[bytes]) -> None:
+    """Write records, and let a processor make dead letters of them."""
+    with log.producer() as producer:
+        producer.send_batch(topic, values)
+    log.process(topic, None, group, fail, until="end", dead_letter_on=ValueError).wait()
+
+
+def write(log: Log, topic: str, count: int, partition: int = 0) -> None:
+    """Write this many records."""
+    with log.producer() as producer:
+        producer.send_batch(topic, [b"x"] * count, partition=partition)
+
+
+def recreate(log: Log, topic: str) -> None:
+    """Replace a topic by an empty one of the same name."""
+    log.delete_topic(topic)
+    log.create_topic(topic)
+
+
+def committed(log: Log, group: str) -> list[int | None] | None:
+    """Return a group's committed offsets, or None if the group does not exist."""
+    if group not in log.groups():
+        return None
+    return [offset.committed for offset in log.describe_group(group).offsets]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from waiting import PATIENCE_S, until
@@ -18,14 +19,15 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog import Log
 from raftlog.api.extension import Bootstrap
+from raftlog.client.admin.previews.topics import TopicPreviews
 from raftlog.console.action_routes import ACTIONS
-from raftlog.console.actions.access import AddUser
+from raftlog.console.actions.action import Confirmation
 from raftlog.console.commands import CommandBuilder
-from raftlog.errors import AuthenticationFailed
+from raftlog.errors import AuthenticationFailed, UnknownTopic
 from raftlog.security.acl_syntax import describe_acl
 from raftlog.security.credentials import Credentials
 from raftlog.testing import LocalCluster
-from tests.console.console_kit import Browser, make_dead_letters
+from tests.console.console_kit import Browser, committed, make_dead_letters, process_to_dead_letters, write
 
 ROOT_PASSWORD, NEW_PASSWORD = "of the root", "it's $new"
 SHELL_HOSTILE_NAME = '-it\'s $(id) `id` \\ "so" | & ä'
@@ -82,7 +84,11 @@ def delete_topic(cluster):
 def add_send_case(topic: str, **body: Any) -> None:
     def prepare(cluster):
         cluster.log.create_topic(topic, partitions=3)
-        return "send-record", {"topic": topic, **body}, lambda: records(cluster.log, topic)
+        return (
+            "send-record",
+            {"topic": topic, **body},
+            lambda: records(cluster.log, topic, "timestamp" in body),
+        )
 
     CASES[f"send_{topic}"] = prepare
 
@@ -96,6 +102,9 @@ add_send_case(
 add_send_case("lines", value='{\n\t"a": "\x1b\u202e\x9b"\r\n}', partition="2")
 add_send_case("bytes", key="hex:00ff", value="hex:80", headers="raw=hex:0a")
 add_send_case("tombstone", key="k", tombstone=True)
+add_send_case("empty", key="hex:", value="", partition="1")
+add_send_case("list", key="k", value="[1, 2]")
+add_send_case("copy", value="x" * 70_000, headers='["a=b", null]', partition="2", timestamp="1700000000000")
 
 
 def add_send_again_case(topic: str, to: str) -> None:
@@ -137,6 +146,48 @@ add_queue_case("revive_one", "revive-letters", lambda *_: {"letter": "0:0", "sou
 add_queue_case("revive_all", "revive-letters", lambda *_: {"letter": "all"})
 add_queue_case("remove_one", "remove-letters", lambda *_: {"letter": "0:0"})
 add_queue_case("remove_all", "remove-letters", lambda *_: {"letter": "all"})
+
+
+def add_processor_case(name: str, action: str) -> None:
+    def prepare(cluster):
+        log = cluster.log
+        log.create_topic(name)
+        process_to_dead_letters(log, name, "another", [b"a"])
+        process_to_dead_letters(log, name, name, [b"b"])
+
+        def observe():
+            letters = [(each.group, each.value) for each in log.dead_letters(name)]
+            return letters, log.describe_group(name).lag, len(records(log, name))
+
+        return action, {"topic": name, "letter": "all", "group": name}, observe
+
+    CASES[name] = prepare
+
+
+add_processor_case("revive_processed", "revive-letters")
+add_processor_case("remove_processed", "remove-letters")
+
+
+@case
+def reset_group(cluster):
+    cluster.log.create_topic("-read", partitions=2)
+    write(cluster.log, "-read", 3)
+    write(cluster.log, "-read", 5, partition=1)
+    cluster.log.commit_offsets(SHELL_HOSTILE_NAME, {("-read", 0): 1})
+    body = {"group": SHELL_HOSTILE_NAME, "topic": "-read", "to": "latest"}
+    return "reset-group", body, lambda: committed(cluster.log, SHELL_HOSTILE_NAME)
+
+
+MEANWHILE: dict[str, Callable[[Log], Any]] = {
+    "reset_group": lambda log: write(log, "-read", 7),
+    "revive_processed": lambda log: process_to_dead_letters(
+        log, "revive_processed", "revive_processed", [b"c"]
+    ),
+    "remove_processed": lambda log: process_to_dead_letters(
+        log, "remove_processed", "remove_processed", [b"c"]
+    ),
+}
+"""What arrives after the preview of a case. Neither the dialog nor its command may touch it."""
 
 
 def logs_in(cluster: LocalCluster, user: str) -> bool:
@@ -268,12 +319,17 @@ def run_in_bash(command: str) -> None:
 def test_the_shown_command_has_the_same_effect(twins, name: str) -> None:
     (one, writer), (other, reader) = twins
     action, body, observe = CASES[name](one)
+    meanwhile = MEANWHILE.get(name, lambda _: None)
+    plan = writer.plan(action, **body)
+    meanwhile(one.log)
     before = observe()
-    said = writer.act(action, **body)
+    status, said = writer.do(action, body, plan["seal"], plan["asks"])
+    assert status == 200, said
     assert observe() != before
 
     action, body, observe_other = CASES[name](other)
     plan = reader.plan(action, **body)
+    meanwhile(other.log)
     assert reader.do(action, body, plan["seal"], plan["asks"])[0] == 403
     assert observe_other() == before
     run_in_bash(plan["command"])
@@ -308,7 +364,7 @@ def test_commands_name_the_default_cluster_where_the_shell_has_another(monkeypat
 
 
 def test_no_repr_shows_a_password() -> None:
-    assert "secret" not in repr(AddUser("ann", "secret"))
+    assert "secret" not in repr(Confirmation("secret"))
 
 
 def test_deleting_a_topic_needs_its_name_and_an_unchanged_plan(cluster, writer: Browser) -> None:
@@ -401,11 +457,12 @@ def test_a_new_quota_names_the_limits_that_stay(cluster, browser: Browser) -> No
     assert says.endswith("This quota already exists, and will keep its consumer_byte_rate.")
 
 
-def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser) -> None:
+def test_a_change_that_fails_half_way_says_what_was_done(cluster, writer: Browser, monkeypatch) -> None:
     cluster.log.create_topic("half")
-    body = {"topic": "half", "replicas": "3", "settings": {"segment_ms": "1d"}}
+    monkeypatch.setattr(TopicPreviews, "_wait_for_partitions", AsyncMock(side_effect=UnknownTopic("gone")))
+    body = {"topic": "half", "partitions": "2", "settings": {"segment_ms": "1d"}}
     status, answer = writer.do("alter-topic", body, writer.plan("alter-topic", **body)["seal"])
-    assert (status, "has its new settings, but" in answer["message"]) == (409, True)
+    assert (status, "has its new settings, but" in answer["message"]) == (404, True)
 
 
 def test_mistakes_in_a_record_are_named_before_it_is_sent(cluster, browser: Browser) -> None:
@@ -414,8 +471,8 @@ def test_mistakes_in_a_record_are_named_before_it_is_sent(cluster, browser: Brow
     assert browser.plan("send-record", topic="table", key="k", tombstone=True)["destroys"]
     assert browser.plan("send-record", topic="table", key="k", value='{"a": 1}')["warnings"] == []
     assert "JSON" in browser.plan("send-record", topic="table", key="k", value="{a: 1}")["warnings"][0]
-    status, _, answer = browser.ask("/api/plan/send-record", "POST", {"topic": "table", "value": "x" * 2**20})
-    assert (status, "up to 1MiB" in answer["message"]) == (400, True)
+    status, _, answer = browser.ask("/api/plan/send-record", "POST", {"topic": "table", "value": "x" * 2**22})
+    assert (status, "up to 4MiB" in answer["message"]) == (400, True)
 
 
 def test_uncommitted_or_aborted_record_cannot_be_resent(cluster, browser: Browser) -> None:

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
 from waiting import until
 
 from raftlog import Log
-from raftlog.client.admin.groups import GroupAdmin
-from raftlog.record.gap import GAP_OFFSETS
-from raftlog.record.types import TopicPartition
 from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
@@ -34,12 +30,6 @@ def log(cluster: LocalCluster) -> Iterator[Log]:
     return log
 
 
-def preview(browser: Browser, body: str) -> tuple[int, int, int]:
-    """Return (new offset, how many records are skipped, how many are repeated)."""
-    found = browser.get(f"group/reset?name={quote(NAME)}&topic=orders&{body}")
-    return found["rows"][0]["offset"], found["skips"], found["repeats"]
-
-
 def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
     until("the console lists the group", lambda: browser.get("groups")["rows"])
     row = browser.get("groups")["rows"][0]
@@ -48,43 +38,6 @@ def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
     assert [(each["committed"], each["end"], each["lag"]) for each in group["offsets"]["rows"]] == [
         (6, 10, 4)
     ]
-
-
-def test_a_reset_is_previewed_before_it_is_applied(log: Log, browser: Browser, writer: Browser) -> None:
-    assert preview(browser, "to=earliest") == (0, 0, 6)
-    assert preview(browser, "to=latest") == (10, 4, 0)
-    assert preview(browser, f"to=time&ms={START_MS + 8}") == (8, 2, 0)
-    assert preview(browser, "to=offset&partition=0&offset=5") == (5, 0, 1)
-    assert log.describe_group(NAME).offsets[0].committed == 6
-    body = {"group": NAME, "topic": "orders", "offsets": {"0": 8}}
-    assert browser.ask("/api/group/reset", "POST", body)[0] == 403
-    assert writer.ask("/api/group/reset", "POST", body)[0] == 200
-    assert log.describe_group(NAME).offsets[0].committed == 8
-
-
-def test_each_row_of_a_reset_preview_excludes_offset_gaps(
-    log: Log, browser: Browser, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(
-        GroupAdmin, "targets", AsyncMock(return_value={TopicPartition("orders", 0): GAP_OFFSETS + 10})
-    )
-    (row,) = browser.get(f"group/reset?name={quote(NAME)}&topic=orders&to=latest")["rows"]
-    assert row["moves"] == 4
-
-
-def test_invalid_reset_is_rejected(log: Log, writer: Browser) -> None:
-    for body, error in (
-        ({"group": NAME, "topic": "orders", "offsets": {"0": 11}}, "OffsetOutOfRange"),
-        ({"group": NAME, "topic": "orders"}, "ConfigError"),
-        ({"group": NAME, "topic": "orders", "offsets": {"x": 1}}, "ConfigError"),
-    ):
-        status, _, answer = writer.ask("/api/group/reset", "POST", body)
-        assert (status, answer["error"]) == (400, error)
-    with log.consumer("orders", group=NAME) as consumer:
-        consumer.poll(timeout=30)
-        body = {"group": NAME, "topic": "orders", "offsets": {"0": 1}}
-        status, _, answer = writer.ask("/api/group/reset", "POST", body)
-        assert (status, answer["error"]) == (409, "GroupNotEmpty")
 
 
 def test_an_unknown_group_is_not_found(log: Log, browser: Browser) -> None:

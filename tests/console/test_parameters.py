@@ -43,19 +43,12 @@ BAD_GET_PARAMETERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "/api/record/{part}": RECORD_LOCATION,
     "/api/groups": TABLE,
     "/api/group": TABLE | {"name": ("", *TEXT[:1])},
-    "/api/group/reset": {
-        "name": ("",),
-        "topic": TOPIC,
-        "to": ("", "x"),
-        "ms": NUMBERS,
-        "partition": NUMBERS,
-        "offset": NUMBERS,
-    },
     "/api/queues": TABLE,
     "/api/queue": TABLE | {"topic": TOPIC, "group": ("", *TEXT[:1])},
     "/api/tasks": {"topic": TOPIC, "group": ("",), "state": ("x", "done")},
     "/api/task": {"topic": TOPIC, "group": ("",), "id": ("0:0",)},
     "/api/dead-letters": {"topic": TOPIC, "source": TOPIC[:3], "after": ("", "x", "0:-1", "0:" + "9" * 25)},
+    "/api/dead-letters/owner": {"topic": TOPIC, "group": ("",)},
     "/api/dead-letter": {"topic": TOPIC, "id": ("", "x", "0:-1", "0:" + "9" * 25)},
     "/api/topic-settings": {},
     "/api/brokers/{broker}": TABLE | {"{broker}": ("7", "x", "-1", "9" * 25)},
@@ -65,19 +58,12 @@ BAD_GET_PARAMETERS: Final[dict[str, dict[str, tuple[str, ...]]]] = {
     "/api/transactions/{topic}": {"{topic}": TOPIC[1:]},
 }
 BAD_POST_FIELDS: Final[dict[str, dict[str, tuple[Any, ...]]]] = {
-    "/api/group/reset": {
+    "/api/plan/reset-group": {
         "group": (*WRONG_JSON_TYPES, 7, ""),
         "topic": (*WRONG_JSON_TYPES, 7, "", "a b"),
-        "offsets": (
-            *WRONG_JSON_TYPES[:2],
-            7,
-            "x",
-            {"x": 1},
-            {"-1": 0},
-            {"0": "x"},
-            {"0": -1},
-            {"0": 2**63},
-        ),
+        "to": (*WRONG_JSON_TYPES, "", "x"),
+        "partition": (*WRONG_JSON_TYPES, *NUMBERS),
+        "offset": (*WRONG_JSON_TYPES, *NUMBERS),
     },
     "/api/plan/create-topic": {
         "topic": (*WRONG_JSON_TYPES, 7, "", "a b", "t"),
@@ -117,14 +103,13 @@ VALID_QUERIES: Final = {
     "/api/queue": {"topic": "t"},
     "/api/tasks": {"topic": "t"},
     "/api/dead-letters": {"topic": "t"},
-    "/api/group/reset": {"name": "g", "topic": "t", "to": "offset", "partition": "0", "offset": "0"},
 }
 """Valid query parameters for each route, used for the parameters that are not under test.
 
 ``VALID_BODIES`` has the valid request bodies.
 """
 VALID_BODIES: Final[dict[str, dict[str, Any]]] = {
-    "/api/group/reset": {"group": "g", "topic": "t", "offsets": {"0": 0}},
+    "/api/plan/reset-group": {"group": "g", "topic": "t", "to": "offset", "partition": "0", "offset": "0"},
     "/api/plan/create-topic": {"topic": "new"},
     "/api/plan/send-record": {"topic": "t", "value": "x"},
     "/api/plan/send-again": {"topic": "t", "partition": "0", "offset": "0", "to": "t"},
@@ -159,7 +144,7 @@ def test_every_route_is_listed_here(cluster: LocalCluster) -> None:
     routes = make_app(aio.Log(cluster.bootstrap), "", True).router.routes()
     found = {(each.method, each.resource.canonical) for each in routes if each.resource is not None}
     api = {(method, path) for method, path in found if path.startswith("/api/") and method != "HEAD"}
-    # /api/do validates its fields by planning the action first, so the cases for /api/plan cover it too.
+    # /api/do only confirms what /api/plan has validated.
     posts = {re.sub("(?<=/plan/).*", "{action}", path) for path in BAD_POST_FIELDS} | {"/api/do/{action}"}
     assert api == {("GET", path) for path in BAD_GET_PARAMETERS} | {("POST", path) for path in posts}
 
@@ -175,7 +160,7 @@ def is_rejected(answer: tuple[int, dict[str, str], Any], name: str, value: Any) 
     ("path", "name"), [(path, name) for path, names in BAD_GET_PARAMETERS.items() for name in names]
 )
 def test_a_wrong_parameter_is_refused(client: Browser, path: str, name: str) -> None:
-    valid = VALID_QUERIES.get(path, {"topic": "t", "id": "0:0"}) | ({"to": "time"} if name == "ms" else {})
+    valid = VALID_QUERIES.get(path, {"topic": "t", "id": "0:0"})
     for value in BAD_GET_PARAMETERS[path][name]:
         sent = quote(value, safe="", errors="surrogatepass")
         place = path.replace(name, sent) if name.startswith("{") else path

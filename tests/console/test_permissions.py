@@ -53,11 +53,11 @@ def test_console_changes_only_what_its_user_may_change() -> None:
             browser = Browser(console)
             for action, fields in {
                 "delete-topic": {"topic": "orders"},
-                "create-topic": {"topic": "mine"},
                 "send-record": {"topic": "orders", "value": "x"},
             }.items():
                 status, answer = browser.do(action, fields, browser.plan(action, **fields)["seal"], "orders")
                 assert (status, answer["error"]) == (403, "PermissionDenied"), action
+            assert browser.ask("/api/plan/create-topic", "POST", {"topic": "mine"})[0] == 403
             assert log.topics() == ["orders"]
             assert log.describe_topic("orders").partitions[0].records == 0
             assert browser.ask("/api/access/users")[0] == 403

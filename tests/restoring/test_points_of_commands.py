@@ -33,7 +33,7 @@ def site(tmp_path):
         ("topics delete-records in --before latest", "y\n"),
         ("topics alter in --config retention_ms=1d", ""),
         ("groups delete g", "y\n"),
-        ("groups reset g in --to latest", ""),
+        ("groups reset g in --to latest", "y\n"),
         ("queues delete jobs", "y\n"),
         ("queues reset jobs --to latest", "y\n"),
     ],

@@ -6,7 +6,7 @@ They determine who may commit offsets, which offsets belong to an open transacti
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -15,6 +15,7 @@ from raftlog.errors import ConfigError, GroupNotEmpty, RaftlogError, StaleMember
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
+    NOT_COMMITTED,
     DeleteOffsetsRequest,
     Empty,
     GroupOffset,
@@ -85,7 +86,7 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     Raises:
         StaleMember: The member was removed, has another epoch, or does not own one of the partitions.
         GroupNotEmpty: The request comes from a non-member (NO_MEMBER), but the group has members.
-        ConfigError: An offset is negative, or its metadata is too long.
+        ConfigError: An offset is negative, its metadata is too long, or it replaces an unexpected one.
     """
     group_id = request.group_id
     epoch = request.member_epoch
@@ -95,6 +96,8 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     _check_member(staged, group_id, request.member_id, epoch, request.offsets)
 
     committed = staged.offsets.get(group_id, {})
+    if request.expected is not None:
+        _check_expected(request, request.expected, committed)
     new_offsets = _drop_superseded_offsets(new_offsets, committed.get, order, epoch)
     if order:
         # A later commit of the same member may also be pending in a transaction.
@@ -113,6 +116,20 @@ def commit(staged: GroupsState, request: OffsetCommitRequest) -> Decision[Empty]
     if not order and group_id not in staged.classic:
         order = 1
     return Decision((PutOffsets(group_id, new_offsets, epoch, order),) if new_offsets else (), EMPTY)
+
+
+def _check_expected(
+    request: OffsetCommitRequest, expected: list[int], committed: Mapping[Key, Offset]
+) -> None:
+    """Raise ConfigError if the group has moved since a reset was previewed."""
+    stored = [committed.get((new.topic_id, new.partition)) for new in request.offsets]
+    current = [NOT_COMMITTED if offset is None else offset.offset for offset in stored]
+    # If the response to this request was lost, its repetition finds the new offsets.
+    if current not in (expected, [new.offset for new in request.offsets]):
+        raise ConfigError(
+            f"nothing was done, because the position of group {request.group_id!r} has changed since it "
+            "was shown"
+        )
 
 
 def restore(request: RestoreOffsetsRequest) -> Decision[Empty]:

@@ -19,7 +19,7 @@ from raftlog.broker.requests.consents import find_lasting_faults, plan_consents
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.broker.requests.replies import fail_reply_on_error, respond
 from raftlog.config import TopicConfig
-from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError
+from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError, UnknownTopic
 from raftlog.net import rpc_cluster
 from raftlog.net.rpc_cluster import (
     OFFSET_END,
@@ -74,7 +74,7 @@ class AdminRequests:
         propose_changes(replica, decide, reply, partial(self._alter_response, request.name))
 
     def _alter(self, staged: MetadataState, request: AlterTopicRequest) -> list[Command]:
-        topic = staged.topic(request.name)
+        topic = _topic_of(staged, request)
         commands: list[Command] = []
         if request.partitions != UNCHANGED:
             commands += self._add_partitions(staged, topic, request)
@@ -85,7 +85,7 @@ class AdminRequests:
                     TopicConfig.model_validate(topic.config), request.replication_factor
                 )
             commands.append(SetReplication(topic.topic_id, request.replication_factor))
-        return commands
+        return [] if request.is_dry_run else commands
 
     def _alter_response(self, name: str) -> AlterTopicResponse:
         image = self._broker.metadata.image
@@ -177,10 +177,12 @@ class AdminRequests:
         config: dict[str, Any] = {}
 
         def decide() -> list[Command]:
-            topic = staged.topic(request.name)
+            topic = _topic_of(staged, request)
             archive = self._broker.config.archive
             command = plan_change(staged, topic, request.config, request.replace, archive=archive)
             config.update(command.config)
+            if request.is_dry_run:
+                return []
             consents = plan_consents(
                 staged, lasting if config.get(_UNCLEAN_LEADER_ELECTION) else [], self._broker.wall_ms()
             )
@@ -242,6 +244,13 @@ class AdminRequests:
             return DrainResponse(self._broker.metadata.image.applied_index)
 
         propose_changes(replica, decide, reply, done)
+
+
+def _topic_of(staged: MetadataState, request: AlterTopicRequest | ConfigureTopicRequest) -> Topic:
+    topic = staged.topic(request.name)
+    if request.topic_id not in (b"", topic.topic_id):
+        raise UnknownTopic(f"topic {request.name!r} was deleted and created again, and was left unchanged")
+    return topic
 
 
 def _check_factor(staged: MetadataState, factor: int) -> None:

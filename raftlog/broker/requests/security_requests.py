@@ -157,6 +157,17 @@ class SecurityRequests:
         connection = reply.connection
         audit = self._broker.access.audit
 
+        def only_check() -> list[Command]:
+            decide(staged)
+            return []
+
+        if (
+            isinstance(request, AlterUserRequest | AlterAclsRequest | AlterQuotaRequest)
+            and request.is_dry_run
+        ):
+            propose_changes(replica, only_check, reply, done)
+            return
+
         def respond_and_audit() -> Any:
             response = done()
             # A broker that forwards a Kafka client's request writes the audit entry itself.

@@ -34,6 +34,7 @@ from raftlog.client.admin.kept_offsets import keep_offsets
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.admin.stages import reject_stage
+from raftlog.client.admin.state_progress import stored_offsets
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, CommitRequest, coordinator
@@ -441,12 +442,18 @@ class GroupMethods(ClusterMethods):
         await self._commit_rows(group, rows, timeout, point)
 
     async def _commit_rows(
-        self, group: str, rows: list[GroupOffset], timeout: float, point: PointWanted
+        self,
+        group: str,
+        rows: list[GroupOffset],
+        timeout: float,
+        point: PointWanted,
+        *,
+        expected: list[int] | None = None,
     ) -> None:
         await self._call_coordinator(
             group,
             lambda topic, index: OffsetCommitRequest(
-                topic, index, group, member_id=NO_MEMBER, member_epoch=LEAVE_EPOCH, offsets=rows, point=point
+                topic, index, group, NO_MEMBER, LEAVE_EPOCH, rows, point=point, expected=expected
             ),
             timeout=timeout,
         )
@@ -522,15 +529,47 @@ class GroupMethods(ClusterMethods):
             UnknownGroup: The group does not exist, and ``create`` is False.
             GroupNotEmpty: The group has members. Close its consumers first.
             OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
-            UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
+            ConfigError: The group's state already includes records that it would read again. Use
+                :meth:`rewind_group`.
+            UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
         check_timeout(timeout)
+        offsets = await self._checked_reset(group, topic, to, timeout, create=create)
+        return await self._move_offsets(group, offsets, timeout, require_point=require_point)
+
+    async def _checked_reset(
+        self, group: str, topic: str, to: ResetTo, timeout: float, *, create: bool
+    ) -> Mapping[TopicPartition, Offset]:
+        """Return the offsets that :meth:`reset_offsets` would commit, or raise its error."""
         offsets = await self._resolve_reset_offsets(topic, to)
         await self._check_no_stage_reads(group, list(offsets), timeout)
         if not create and await self._is_missing(group, timeout):
             unknown = await self._unknown_group_error(group)
             raise UnknownGroup(unknown.message, hint="to create the group, pass create=True")
-        return await self._move_offsets(group, offsets, timeout, require_point=require_point)
+        await self._check_not_behind_state(group, topic, offsets, timeout)
+        return offsets
+
+    async def _check_not_behind_state(
+        self, group: str, topic: str, offsets: Mapping[TopicPartition, Offset], timeout: float
+    ) -> None:
+        """Reject a reset to records that the group's state includes. Its workers could no longer start."""
+        view = await self._cluster.topic(topic, timeout=timeout)
+        stored = await stored_offsets(self._cluster, group, view, timeout)
+        if None in stored.values():
+            # The user may not read the state, which is normally at the group's committed offsets.
+            row = await self._visible_row(group, timeout)
+            commits = [] if row is None else row.offsets
+            stored = {each.partition: each.offset for each in commits if each.topic_id == view.topic_id}
+
+        for place, offset in offsets.items():
+            included = stored.get(place.partition) or 0
+            if (offset if isinstance(offset, int) else offset[0]) < included:
+                rewind = shell_command("raftlog groups rewind", group, cluster=self._cluster.name)
+                raise ConfigError(
+                    f"cannot reset group {group!r}, because its state already includes the records of "
+                    f"{topic}[{place.partition}] below offset {included}",
+                    hint=f"to move the offsets together with the state, use {rewind}",
+                )
 
     async def _reset_stage(
         self, group: str, topic: str, to: ResetTo, *, require_point: bool = False
@@ -545,13 +584,19 @@ class GroupMethods(ClusterMethods):
     async def _move_offsets(
         self, group: str, offsets: Mapping[TopicPartition, Offset], timeout: float, *, require_point: bool
     ) -> dict[TopicPartition, int]:
-        named: dict[PartitionName, Offset] = dict(offsets.items())
+        rows = await self._reset_rows(group, offsets, timeout)
+        commit = partial(self._commit_rows, group, rows, timeout)
+        await self._with_point(commit, timeout, is_required=require_point)
+        return {place: row.offset for place, row in zip(offsets, rows, strict=True)}
+
+    async def _reset_rows(
+        self, group: str, offsets: Mapping[TopicPartition, Offset], timeout: float
+    ) -> list[GroupOffset]:
+        """Return what a reset to these offsets commits, in their order."""
+        noted = dict(offsets.items())
         if await self._has_tables(group, timeout):
-            named |= {name: (at, TABLES_RESET) for name, at in offsets.items() if isinstance(at, int)}
-        await self._with_point(
-            partial(self._commit, group, named, timeout), timeout, is_required=require_point
-        )
-        return {name: offset if isinstance(offset, int) else offset[0] for name, offset in offsets.items()}
+            noted |= {name: (at, TABLES_RESET) for name, at in offsets.items() if isinstance(at, int)}
+        return [row_of(await self._partition(place), offset) for place, offset in noted.items()]
 
     async def _visible_row(self, group: str, timeout: float) -> GroupRow | None:
         """Return a group's members and offsets, or None if it is missing or the user may not describe it."""
@@ -774,10 +819,6 @@ class GroupAdmin(GroupMethods, OfCluster):
     async def commit_rows(self, group: str, rows: list[GroupOffset]) -> None:
         """Commit offsets like :meth:`commit_offsets`, but identify the topics by id instead of by name."""
         await self._commit_rows(group, rows, CALL_TIMEOUT_S, NO_POINT)
-
-    async def targets(self, topic: str, to: ResetTo) -> Mapping[TopicPartition, Offset]:
-        """Return the offsets to which :meth:`reset_offsets` would set a group, without changing anything."""
-        return await self._resolve_reset_offsets(topic, to)
 
 
 def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:

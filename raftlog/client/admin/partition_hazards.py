@@ -10,27 +10,22 @@ from collections.abc import Container, Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-import msgspec
-
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.admin.queues import QueueAdmin
+from raftlog.client.admin.state_progress import recent_progress
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
-from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
-from raftlog.record.batch import iter_batches
 from raftlog.record.pipeline_layout import group_of_state
-from raftlog.record.state_records import NO_STATE, PROGRESS_KEY
+from raftlog.record.state_records import NO_STATE
 from raftlog.record.table_findings import has_upserts
 from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 
-_TAIL_OFFSETS: Final = 64
-"""How many of a partition's last offsets are searched for a progress record, which ends every transaction."""
 _GUIDE: Final = "See *Add partitions to a topic* in docs/operate/scale.md"
 
 
@@ -46,13 +41,6 @@ class Hazard(NamedTuple):
             f"cannot add partitions to topic {topic!r}: {self.consequence}",
             hint=f"{self.remedy}. {_GUIDE}. To add the partitions anyway, pass force=True (--force)",
         )
-
-
-class _Progress(msgspec.Struct):
-    """The fields of a pipeline's progress record that say what it reads."""
-
-    inputs: dict[str, dict[str, object]]
-    identity: str | None = None
 
 
 async def find_hazard(cluster: ClusterClient, name: str, timeout: float) -> Hazard | None:
@@ -156,9 +144,10 @@ async def holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, ti
     """Return whether the topic ``name`` holds the keyed state of a pipeline that reads ``source``."""
     try:
         for view in (await cluster.topic(name, timeout=timeout)).partitions:
-            if (progress := await _recent_progress(cluster, view, timeout)) is not None:
-                topic_id = progress.inputs.get(source.name, {}).get("topic_id")
-                return topic_id == source.topic_id.hex() and progress.identity != NO_STATE
+            if (progress := await recent_progress(cluster, view, timeout)) is not None:
+                stored = progress.inputs.get(source.name)
+                is_source = stored is not None and stored.topic_id == source.topic_id.hex()
+                return is_source and progress.identity != NO_STATE
     except PermissionDenied:  # the user may still be allowed to see what the group reads
         with suppress(PermissionDenied, UnknownGroup):
             group = await GroupAdmin(cluster).describe_group(group_of_state(name) or name)
@@ -166,34 +155,3 @@ async def holds_state_of(cluster: ClusterClient, name: str, source: TopicRow, ti
     except UnknownTopic:
         pass
     return False
-
-
-async def _recent_progress(cluster: ClusterClient, view: PartitionView, timeout: float) -> _Progress | None:
-    """Return the last progress record near the end of a state topic's partition, or None if there is none.
-
-    A pipeline with state ends each transaction with such a record, which says what the pipeline reads.
-    """
-    from raftlog.record.codec import decode_batch  # Imported late, because most commands need no codec.
-
-    finder = OffsetFinder(cluster, timeout=timeout)
-    end = await finder.find(view, OFFSET_LATEST)
-    offset = max(await finder.find(view, OFFSET_EARLIEST), end - _TAIL_OFFSETS)
-
-    newest_value = None
-    while offset < end:
-        frames, _ = await finder.read_at(view, offset)
-        read_from = offset
-        for _, header, batch in iter_batches(frames):
-            offset = max(offset, header.next_offset)
-            if header.is_control:
-                continue
-            for record in decode_batch(batch, view.topic, view.index):
-                if record.key == PROGRESS_KEY:
-                    newest_value = record.value
-        if offset == read_from:  # The read has returned nothing new, and repeating it would loop forever.
-            break
-
-    try:
-        return msgspec.json.decode(newest_value or b"", type=_Progress)
-    except msgspec.DecodeError:  # the partition is unused, or the topic only has a similar name
-        return None

@@ -21,7 +21,7 @@ from raftlog.net.rpc_security import (
     AlterUserRequest,
     DescribeSecurityRequest,
 )
-from raftlog.security.acl_syntax import parse_acls, parse_user
+from raftlog.security.acl_syntax import parse_acls, parse_new_user, parse_user
 from raftlog.security.acls import (
     ANY_HOST,
     CLUSTER_NAME,
@@ -200,7 +200,7 @@ class SecurityMethods(ClusterMethods):
             ConnectionLost, RequestTimeout: The user may have been created.
         """
         cluster = self._cluster
-        verifiers = await _verifiers(cluster, name, password)
+        verifiers = await _verifiers(cluster, parse_new_user(name), password)
         await _call_non_idempotent(
             cluster, AlterUserRequest(name, verifiers, exists=False, keep_acls=keep_acls), timeout, UserExists
         )

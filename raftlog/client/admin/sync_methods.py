@@ -411,7 +411,9 @@ class BlockingMethods(ABC):
             UnknownGroup: The group does not exist, and ``create`` is False.
             GroupNotEmpty: The group has members. Close its consumers first.
             OffsetOutOfRange: An offset is outside its partition's range. Nothing was changed.
-            UnknownTopic, UnknownPartition, ConfigError, ConnectionLost, RequestTimeout.
+            ConfigError: The group's state already includes records that it would read again. Use
+                :meth:`rewind_group`.
+            UnknownTopic, UnknownPartition, ConnectionLost, RequestTimeout.
         """
         return self._call(
             self._admin().reset_offsets(group, topic, to, timeout, create=create, require_point=require_point)

@@ -420,20 +420,21 @@ class TopicMethods(ClusterMethods):
         if not isinstance(config, Mapping) or not config:
             raise ConfigError(f"config must be a non-empty mapping of the settings to change, got {config!r}")
 
-        # Every named setting starts as None, which resets it. Those with a value are then overwritten.
-        changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
-        given = {name: value for name, value in config.items() if value is not None}
-        changes |= _validate_topic_config(name, given).model_dump(exclude_unset=True)
+        _validate_topic_config(name, {key: value for key, value in config.items() if value is not None})
+        request = ConfigureTopicRequest(validate_topic_name(name), setting_changes(config))
+        return await self._configure(request, timeout, require_point)
 
+    async def _configure(
+        self, request: ConfigureTopicRequest, timeout: float, require_point: bool
+    ) -> dict[str, Any]:
         # ``_with_point`` calls this function, and says whether the broker must take a restore point first.
         async def configure(point: PointWanted) -> ConfigureTopicResponse:
-            request = ConfigureTopicRequest(validate_topic_name(name), changes, point=point)
             response, _ = await self._cluster.call_leader(
-                self._cluster.metadata_view, request, timeout=timeout
+                self._cluster.metadata_view, msgspec.structs.replace(request, point=point), timeout=timeout
             )
             return response
 
-        async with self._cluster.suggesting_topic(name):
+        async with self._cluster.suggesting_topic(request.name):
             answer = await self._with_point(configure, timeout, is_required=require_point)
         cache = self._cluster.cache
         cache.version = max(cache.version, answer.version)  # never accept metadata from before this change
@@ -701,6 +702,15 @@ def _validate_topic_config(topic: str, config: Mapping[str, Any] | TopicConfig |
     if checked.doubt is not None:
         log.warning("topic %r: %s", topic, checked.doubt)
     return checked
+
+
+def setting_changes(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return changes of settings in the form of a request. A value of None resets its setting."""
+    from raftlog.config import TopicConfig
+
+    given = {name: value for name, value in config.items() if value is not None}
+    changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
+    return changes | TopicConfig.model_validate(given).model_dump(exclude_unset=True)
 
 
 def check_replication_factor(given: int | str) -> int:

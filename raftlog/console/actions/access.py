@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Collection
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
+from raftlog.api.extension import cluster_of
+from raftlog.client.admin.previews.preview import format_count
+from raftlog.client.admin.previews.security import SecurityDryRuns
 from raftlog.client.admin.security import find_consequences, is_byte_rate
-from raftlog.console.actions.action import Action, Plan, format_count
-from raftlog.errors import ConfigError, UnknownUser, UserExists
+from raftlog.console.actions.action import Action, Confirmation, Plan
+from raftlog.errors import ConfigError
 from raftlog.security.acl_syntax import (
     describe_acl,
     describe_operation,
@@ -32,54 +35,49 @@ if TYPE_CHECKING:
 # -- users ---------------------------------------------------------------------------------------------------
 
 
-class _WithPassword(Action, frozen=True):
-    user: str
-    password: str = ""
-    """The new password. It may be empty while the action is only previewed, because the equivalent shell
-    command prompts for it.
-    """
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}(user={self.user!r}, …)"
-
-    def _checked_password(self) -> str:
-        if not self.password:
-            raise ConfigError("the password must not be empty")
-        return self.password
-
-
-class AddUser(_WithPassword, frozen=True):
+class AddUser(Action, frozen=True):
     """Adds a user with a password, like ``raftlog users add``."""
 
+    user: str
+
     async def plan(self, site: Site) -> Plan:
-        parse_user(self.user)
+        await _dry_run(site).set_password(self.user, is_new=True)
         security = await site.log.describe_security()
-        if self.user in security.users:
-            raise UserExists(f"user {self.user!r} already exists")
         says = "The command prompts for the password."
         if security.settings.login != "required":
             says += " Logins are optional, so clients can still connect without a password."
-        return Plan(site.shell.command("raftlog users add", [self.user]), says)
 
-    async def run(self, site: Site) -> str:
-        await site.log.add_user(self.user, self._checked_password())
-        return f"User {self.user} was added."
+        async def apply(confirmation: Confirmation) -> str:
+            await site.log.add_user(self.user, _password_of(confirmation))
+            return f"User {self.user} was added."
+
+        command = site.shell.command("raftlog users add", [self.user])
+        return Plan(basis={}, apply=apply, command=command, says=says)
 
 
-class SetPassword(_WithPassword, frozen=True):
+class SetPassword(Action, frozen=True):
     """Changes a user's password, like ``raftlog users passwd``."""
 
+    user: str
+
     async def plan(self, site: Site) -> Plan:
-        security = await _require_user(site, self.user)
+        await _dry_run(site).set_password(self.user, is_new=False)
+        security = await site.log.describe_security()
         warnings = []
         if _is_current_user(security, self.user):
             warnings.append("this console logs in with the old password, so restart it afterwards")
-        command = site.shell.command("raftlog users passwd", [self.user])
-        return Plan(command, "The command prompts for the password.", warnings)
 
-    async def run(self, site: Site) -> str:
-        await site.log.set_password(self.user, self._checked_password())
-        return f"The password of user {self.user} was changed."
+        async def apply(confirmation: Confirmation) -> str:
+            await site.log.set_password(self.user, _password_of(confirmation))
+            return f"The password of user {self.user} was changed."
+
+        return Plan(
+            basis={},
+            apply=apply,
+            command=site.shell.command("raftlog users passwd", [self.user]),
+            says="The command prompts for the password.",
+            warnings=warnings,
+        )
 
 
 class RemoveUser(Action, frozen=True):
@@ -88,26 +86,37 @@ class RemoveUser(Action, frozen=True):
     user: str
 
     async def plan(self, site: Site) -> Plan:
-        security = await _require_user(site, self.user)
-        acl_count = sum(acl.principal == f"User:{self.user}" for acl in security.acls)
+        await _dry_run(site).remove_user(self.user)
+        security = await site.log.describe_security()
+        acls = sorted(acl for acl in security.acls if acl.principal == f"User:{self.user}")
         says = "This user will no longer be able to log in with a password."
-        if acl_count:
-            says += f" The {format_count(acl_count, 'permission')} for this user name will be kept."
+        if acls:
+            says += f" The {format_count(len(acls), 'permission')} for this user name will be kept."
         is_me = _is_current_user(security, self.user)
-        warnings = ["the console itself is logged in as this user"] if is_me else []
-        command = site.shell.command("raftlog users remove", [self.user])
-        return Plan(command, says, warnings, destroys=True, asks=self.user if is_me else "")
 
-    async def run(self, site: Site) -> str:
-        await site.log.remove_user(self.user)
-        return f"User {self.user} was removed."
+        async def apply(_: Confirmation) -> str:
+            await site.log.remove_user(self.user)
+            return f"User {self.user} was removed."
+
+        return Plan(
+            basis={"the user's list of permissions": acls},
+            apply=apply,
+            command=site.shell.command("raftlog users remove", [self.user]),
+            says=says,
+            warnings=["the console itself is logged in as this user"] if is_me else [],
+            destroys=True,
+            asks=self.user if is_me else "",
+        )
 
 
-async def _require_user(site: Site, user: str) -> SecurityDescription:
-    security = await site.log.describe_security()
-    if user not in security.users:
-        raise UnknownUser(f"user {user!r} does not exist")
-    return security
+def _dry_run(site: Site) -> SecurityDryRuns:
+    return SecurityDryRuns(cluster_of(site.log))
+
+
+def _password_of(confirmation: Confirmation) -> str:
+    if not confirmation.password:
+        raise ConfigError("the password must not be empty")
+    return confirmation.password
 
 
 def _is_current_user(security: SecurityDescription, user: str) -> bool:
@@ -139,6 +148,7 @@ class AddPermission(Action, frozen=True):
 
     async def plan(self, site: Site) -> Plan:
         new = self._acls()
+        await _dry_run(site).change_acls(added=new)
         security = await site.log.describe_security()
 
         hints = _unknown_user_hint(new[0].principal, security.users)
@@ -151,13 +161,21 @@ class AddPermission(Action, frozen=True):
             [("--prefix", self.prefix), ("--from", self.host or None)],
         )
         consequences = find_consequences(security, acls=[*security.acls, *new])
-        return Plan(command, " ".join(hints), consequences, destroys=bool(consequences))
 
-    async def run(self, site: Site) -> str:
-        change = site.log.allow if self.permission == "allow" else site.log.deny
-        words = self.user, self.operations, self.resource, self.name or None
-        await change(*words, prefix=self.prefix, host=self.host or ANY_HOST)
-        return f"Added {format_count(len(self._acls()), 'permission')}."
+        async def apply(_: Confirmation) -> str:
+            change = site.log.allow if self.permission == "allow" else site.log.deny
+            words = self.user, self.operations, self.resource, self.name or None
+            await change(*words, prefix=self.prefix, host=self.host or ANY_HOST)
+            return f"Added {format_count(len(new), 'permission')}."
+
+        return Plan(
+            basis={},
+            apply=apply,
+            command=command,
+            says=" ".join(hints),
+            warnings=consequences,
+            destroys=bool(consequences),
+        )
 
 
 class RemovePermission(Action, frozen=True):
@@ -178,6 +196,7 @@ class RemovePermission(Action, frozen=True):
         """
         security = await site.log.describe_security()
         acl = self._find(security)
+        await _dry_run(site).change_acls(removed=[acl])
 
         is_prefix = acl.pattern is Pattern.PREFIXED
         # The command takes a prefix as an ordinary name, followed by --prefix. The placeholder name here
@@ -195,11 +214,12 @@ class RemovePermission(Action, frozen=True):
             "raftlog acls remove", words, [("--prefix", is_prefix), ("--from", acl.host)]
         )
         consequences = find_consequences(security, acls=[other for other in security.acls if other != acl])
-        return Plan(command, warnings=consequences, destroys=True)
 
-    async def run(self, site: Site) -> str:
-        await site.log.remove_acls([self._find(await site.log.describe_security())])
-        return "The permission was removed."
+        async def apply(_: Confirmation) -> str:
+            await site.log.remove_acls([acl])
+            return "The permission was removed."
+
+        return Plan(basis={}, apply=apply, command=command, warnings=consequences, destroys=True)
 
 
 def _unknown_user_hint(principal: str, users: Collection[str]) -> list[str]:
@@ -250,6 +270,18 @@ class _QuotaAction(Action, frozen=True):
                 return quota.limits
         return {}
 
+    async def _plan_limits(
+        self, site: Site, present: dict[str, float], limits: dict[str, float | None], done: str, **shown: Any
+    ) -> Plan:
+        """Return the plan that changes the limits ``present`` as ``limits`` says. None removes a limit."""
+        await _dry_run(site).set_quota(limits, self.user, self.client_id)
+
+        async def apply(_: Confirmation) -> str:
+            await site.log.set_quota(limits, user=self.user, client_id=self.client_id)
+            return done
+
+        return Plan(basis={"the quota": present}, apply=apply, **shown)
+
 
 class SetQuota(_QuotaAction, frozen=True):
     """Sets a quota's limits, like ``raftlog quotas set``.
@@ -295,31 +327,33 @@ class SetQuota(_QuotaAction, frozen=True):
         hints = _unknown_user_hint(f"User:{self.user}", security.users) if self.user else []
         if unchanged := [name for name in self._current_limits(security) if name not in parsed_limits]:
             hints.append(f"This quota already exists, and will keep its {' and '.join(unchanged)}.")
-        return Plan(" && ".join(commands), " ".join(["The limits apply to each broker separately.", *hints]))
-
-    async def run(self, site: Site) -> str:
-        await site.log.set_quota(self._parsed_limits(), user=self.user, client_id=self.client_id)
-        return "The quota was set."
+        return await self._plan_limits(
+            site,
+            self._current_limits(security),
+            parsed_limits,
+            "The quota was set.",
+            command=" && ".join(commands),
+            says=" ".join(["The limits apply to each broker separately.", *hints]),
+        )
 
 
 class RemoveQuota(_QuotaAction, frozen=True):
     """Removes all limits of a quota, like ``raftlog quotas remove``."""
 
-    async def _limits(self, site: Site) -> dict[str, float]:
+    async def plan(self, site: Site) -> Plan:
+        command = site.shell.command("raftlog quotas remove", [], self._entity_options())
         present = self._current_limits(await site.log.describe_security())
         if not present:
             raise ConfigError("no quota exists for this user and client_id")
-        return present
-
-    async def plan(self, site: Site) -> Plan:
-        command = site.shell.command("raftlog quotas remove", [], self._entity_options())
-        await self._limits(site)
-        return Plan(command, "All limits of this quota will be removed.", destroys=True)
-
-    async def run(self, site: Site) -> str:
-        removed = dict.fromkeys(await self._limits(site))
-        await site.log.set_quota(removed, user=self.user, client_id=self.client_id)
-        return "The quota was removed."
+        return await self._plan_limits(
+            site,
+            present,
+            dict.fromkeys(present),
+            "The quota was removed.",
+            command=command,
+            says=f"This removes the quota's {' and '.join(present)}.",
+            destroys=True,
+        )
 
 
 def _parse_limit(name: str, text: str) -> float:

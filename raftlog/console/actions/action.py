@@ -1,65 +1,79 @@
-"""The base class of console actions, and the plan that previews an action."""
+"""The base class of console actions, and the plan that previews and performs an action."""
 
 from __future__ import annotations
 
-import hashlib
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Self
 
 import msgspec
 
 if TYPE_CHECKING:
+    from raftlog.client.admin.previews.preview import Basis, Preview
     from raftlog.console.site import Site
 
 
-class Plan(msgspec.Struct, frozen=True):
-    """A preview of what an action would do, which the user sees before confirming it."""
+class Confirmation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the user adds to a plan when confirming it."""
 
-    command: str
-    """The shell command that has the same effect as the action."""
-    says: str = ""
-    """The sentence that tells the user what the action will do. It may include counts that keep changing,
-    because it is left out of ``seal``, the hash that detects a changed plan.
+    password: str = ""
+    """A user's new password, which is never part of a plan."""
+    without_point: bool = False
+    """Whether the user has agreed to continue although no restore point can be taken."""
+
+    def __repr__(self) -> str:
+        return f"Confirmation(without_point={self.without_point}, …)"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """A preview of what an action will do, together with the function that does it."""
+
+    basis: Basis
+    """The facts on which the plan depends. It is not applied if one of them, ``warnings``, ``destroys`` or
+    ``asks`` has changed.
     """
-    warnings: list[str] = []
+    apply: Callable[[Confirmation], Awaitable[str]]
+    """Makes the change with the offsets and ids that were shown, and returns a sentence for the user."""
+    command: str
+    """The shell command that has the same effect."""
+    says: str = ""
+    """The sentences that tell the user what the action will do."""
+    rows: Sequence[dict[str, Any]] = ()
+    """Further details, which the action's dialog shows as a table."""
+    warnings: Sequence[str] = ()
     """Consequences of the action that the user may not expect."""
+    obstacle: str = ""
+    """What has to happen before the plan can be confirmed, or empty if nothing has to."""
     destroys: bool = False
-    """Whether the action deletes something."""
+    """Whether the action deletes or skips something."""
     asks: str = ""
     """The name that the user must type to confirm a very destructive action, or empty if none is needed."""
-    subject: str = ""
-    """Identifies the object that the action changes. If that object is replaced by another of the same name
-    after the preview, this value differs and the action is rejected.
-    """
+    takes_point: bool = False
+    """Whether the action first waits for a restore point, if the cluster has an archive."""
 
-    @property
-    def seal(self) -> str:
-        """A hash of the parts of the plan that the user agrees to. The action is rejected if the hash
-        changes.
-        """
-        agreed = self.command, self.warnings, self.destroys, self.asks, self.subject
-        return hashlib.sha256(msgspec.json.encode(agreed)).hexdigest()
+    @classmethod
+    def of[T](cls, preview: Preview[T], command: str, done: Callable[[T], str], **more: Any) -> Self:
+        """Build a plan from a preview that the command line shows too. ``done`` describes the result."""
+
+        async def apply(confirmation: Confirmation) -> str:
+            return done(await preview.apply(not confirmation.without_point))
+
+        shown: dict[str, Any] = {"says": preview.says, "warnings": preview.warnings} | more
+        return cls(basis=preview.basis, apply=apply, command=command, **shown)
+
+    def shown(self) -> dict[str, Any]:
+        """Return the fields that the browser needs."""
+        return {name: value for name, value in vars(self).items() if name not in ("basis", "apply")}
 
 
 class Action(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A change to the cluster that the user requests. Numbers are kept as the strings that the user typed."""
 
     async def plan(self, site: Site) -> Plan:
-        """Describe what :meth:`run` would do, without changing anything.
+        """Return the plan of this action, without changing anything.
 
         Raises:
             RaftlogError: The action is invalid, or is not possible in the cluster's current state.
         """
         raise TypeError(f"{type(self).__name__} does not implement plan()")
-
-    async def run(self, site: Site) -> str:
-        """Perform the action, and return a sentence that tells the user what was done.
-
-        Raises:
-            RaftlogError: The brokers rejected the action or did not respond.
-        """
-        raise TypeError(f"{type(self).__name__} does not implement run()")
-
-
-def format_count(number: int, what: str) -> str:
-    """Format a count with its noun, such as "1 record" or "2,000 records"."""
-    return f"{number:,} {what}{'' if number == 1 else 's'}"

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING
 
+from raftlog.api.extension import (
+    TaskAdmin,
+    cluster_of,
+    dead_letter_admin,
+    preview_letters,
+    preview_task_removal,
+    preview_task_retry,
+)
+from raftlog.client.admin.previews.preview import format_count
 from raftlog.client.admin.queues import WORKERS
-from raftlog.console.actions.action import Action, Plan, format_count
-from raftlog.errors import ConfigError, UnknownTask
+from raftlog.console.actions.action import Action, Plan
+from raftlog.errors import UnknownTask
 
 if TYPE_CHECKING:
-    from raftlog.api.extension import LetterOutcome, TaskDetails
+    from raftlog.api.extension import LetterOutcome
     from raftlog.console.site import Site
-
-UNFINISHED: Final = ("waiting", "delayed", "running")
-_RETRY_WARNINGS: Final = {
-    "done": "this task has already succeeded, and will run a second time",
-    "finished": "this task may already have succeeded or been revived, and would then run a second time",
-}
-"""The warning to show before a task is retried, by the task's state.
-
-A queue that stores no results reports only "finished", without saying whether the task succeeded.
-"""
+    from raftlog.util.commands import Option
 
 
 class _TaskAction(Action, frozen=True):
@@ -31,8 +31,8 @@ class _TaskAction(Action, frozen=True):
     source: str | None = None
     """The dead-letter topic, or None for the default, ``<topic>.dead``."""
 
-    async def _find(self, site: Site) -> TaskDetails:
-        return await site.log.describe_task(self.topic, self.task, self.group, source=self.source)
+    def _admin(self, site: Site) -> TaskAdmin:
+        return TaskAdmin(cluster_of(site.log), self.topic, self.group, self.source)
 
     def _command(self, site: Site, prefix: str) -> str:
         options = [("--group", None if self.group == WORKERS else self.group), ("--from", self.source)]
@@ -43,100 +43,67 @@ class RetryTask(_TaskAction, frozen=True):
     """Enqueues a finished task again, like ``raftlog tasks retry``."""
 
     async def plan(self, site: Site) -> Plan:
-        task = await self._find(site)
-        if task.state in UNFINISHED:
-            raise ConfigError(f"only a finished task can be retried, but task {self.task!r} is {task.state}")
-        warnings = [_RETRY_WARNINGS[task.state]] if task.state in _RETRY_WARNINGS else []
-        says = "The task will be enqueued as a new task, due immediately and with its attempt count reset."
-        return Plan(self._command(site, "raftlog tasks retry"), says, warnings, subject=task.letter or "")
-
-    async def run(self, site: Site) -> str:
-        new_id = await site.log.retry_task(self.topic, self.task, self.group, source=self.source)
-        return f"Task {self.task} was enqueued again as {new_id}."
+        return Plan.of(
+            await preview_task_retry(self._admin(site), self.task),
+            self._command(site, "raftlog tasks retry"),
+            lambda new_id: f"Task {self.task} was enqueued again as {new_id}.",
+        )
 
 
 class RemoveTask(_TaskAction, frozen=True):
     """Cancels an unfinished task or removes a failed task's dead letter, like ``raftlog tasks remove``."""
 
     async def plan(self, site: Site) -> Plan:
-        task = await self._find(site)
-        if task.state not in UNFINISHED and task.letter is None:
-            raise self._nothing_to_remove()
-
-        if task.letter is None:
-            says = "This task will no longer be delivered to workers."
-        else:
-            says = _REMOVAL_NOTICE
-        warnings = []
-        if task.state == "running":
-            warnings.append("a worker is running this task now, and may already have done part of the work")
-        command = self._command(site, "raftlog tasks remove")
-        return Plan(command, says, warnings, destroys=True, subject=task.letter or "")
-
-    async def run(self, site: Site) -> str:
-        if not await site.log.remove_task(self.topic, self.task, self.group, source=self.source):
-            raise self._nothing_to_remove()
-        return f"Task {self.task} was removed."
-
-    def _nothing_to_remove(self) -> ConfigError:
-        return ConfigError(
-            f"task {self.task!r} has finished and has no dead letter, so there is nothing to remove"
+        return Plan.of(
+            await preview_task_removal(self._admin(site), self.task),
+            self._command(site, "raftlog tasks remove"),
+            lambda _: f"Task {self.task} was removed.",
+            destroys=True,
         )
-
-
-_REMOVAL_NOTICE: Final = (
-    "A removed dead letter can no longer be revived. Its record stays until retention deletes it."
-)
 
 
 class _DeadLetterAction(Action, frozen=True):
     topic: str
     letter: str
-    """The id of one dead letter, or "all" for all dead letters of the queue."""
+    """The id of one dead letter, or "all" for those that exist at the time of the preview."""
+    group: str | None = None
+    """The group of a queue or a processor, or None for the dead letters of all groups."""
     source: str | None = None
 
-    @property
-    def selection(self) -> Literal["all"] | list[str]:
-        return "all" if self.letter == "all" else [self.letter]
+    async def _plan(self, site: Site, *, retry: bool) -> Plan:
+        is_all = self.letter == "all"
+        admin = dead_letter_admin(site.log, self.topic, self.source, self.group)
+        preview = await preview_letters(admin, None if is_all else self.letter, retry=retry)
 
-    async def _command(self, site: Site, prefix: str) -> str:
-        """Build the equivalent shell command. Raise UnknownTask if no dead letter matches."""
-        if self.selection != "all":
-            await site.log.describe_dead_letter(self.topic, self.letter, source=self.source)
-            return site.shell.command(prefix, [self.topic, self.letter], [("--from", self.source)])
-        if not await site.log.dead_letters(self.topic, source=self.source, limit=1):
-            raise UnknownTask(f"queue {self.topic!r} has no dead letters")
-        return site.shell.command(prefix, [self.topic], [("--all", True), ("--from", self.source)])
+        options: list[Option] = [("--all", is_all), ("--group", self.group), ("--from", self.source)]
+        if is_all:
+            options += [("--before", f"{partition}:{end}") for partition, end in preview.ends.items()]
+        command = site.shell.command(
+            "raftlog dead-letters retry" if retry else "raftlog dead-letters remove",
+            [self.topic] if is_all else [self.topic, self.letter],
+            options,
+        )
+        return Plan.of(
+            preview,
+            command,
+            lambda outcomes: _summarize(outcomes, "revived" if retry else "removed"),
+            destroys=not retry,
+            asks=self.topic if is_all and not retry else "",
+        )
 
 
 class ReviveDeadLetters(_DeadLetterAction, frozen=True):
-    """Enqueues dead letters again as new tasks, like ``raftlog dead-letters retry``."""
+    """Runs dead letters again in their own groups, like ``raftlog dead-letters retry``."""
 
     async def plan(self, site: Site) -> Plan:
-        who = "Each dead letter" if self.selection == "all" else "The dead letter"
-        says = (
-            f"{who} will become a new task in {self.topic}, due immediately and with its attempt count reset."
-            " A dead letter of log.process will instead run again in its own group only."
-        )
-        return Plan(await self._command(site, "raftlog dead-letters retry"), says)
-
-    async def run(self, site: Site) -> str:
-        outcomes = await site.log.retry_dead_letters(self.topic, self.selection, source=self.source)
-        return _summarize(outcomes, "revived")
+        return await self._plan(site, retry=True)
 
 
 class RemoveDeadLetters(_DeadLetterAction, frozen=True):
     """Removes dead letters, like ``raftlog dead-letters remove``."""
 
     async def plan(self, site: Site) -> Plan:
-        command = await self._command(site, "raftlog dead-letters remove")
-        return Plan(
-            command, _REMOVAL_NOTICE, destroys=True, asks=self.topic if self.selection == "all" else ""
-        )
-
-    async def run(self, site: Site) -> str:
-        outcomes = await site.log.remove_dead_letters(self.topic, self.selection, source=self.source)
-        return _summarize(outcomes, "removed")
+        return await self._plan(site, retry=False)
 
 
 def _summarize(outcomes: Sequence[LetterOutcome], done: str) -> str:

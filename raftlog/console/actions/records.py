@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
-from raftlog.api.extension import READ_COMMITTED, OffsetFinder, cluster_of, partition_of
-from raftlog.config import is_compacted
-from raftlog.console.actions.action import Action, Plan
+from raftlog.api.extension import (
+    READ_COMMITTED,
+    RECORD_OVERHEAD,
+    OffsetFinder,
+    cluster_of,
+    partition_of,
+    too_large,
+)
+from raftlog.client.admin.previews.preview import topic_identity
+from raftlog.config import TopicConfig, is_compacted
+from raftlog.console.actions.action import Action, Confirmation, Plan
 from raftlog.console.commands import piped
 from raftlog.console.listing import parse_number
 from raftlog.console.record_rows import find_rows, record_at
 from raftlog.errors import ConfigError, OffsetOutOfRange
+from raftlog.record.batch import BATCH_HEADER_BYTES
+from raftlog.record.codec import check_timestamp
 from raftlog.record.search import Filter, encode_pattern
 from raftlog.util.names import validate_topic_name
 
@@ -23,6 +36,8 @@ if TYPE_CHECKING:
 
 TIMEOUT_MS: Final = 30_000
 """How long an action waits for topic metadata or an acknowledgement while the user watches the dialog."""
+_WORD_MAX: Final = 10_000
+"""Longer keys and headers go into a command's input, because the size of an argument is limited."""
 
 
 class _Content(NamedTuple):
@@ -43,9 +58,11 @@ class SendRecord(Action, frozen=True):
     tombstone: bool = False
     """Whether to send a tombstone, which is a record without a value."""
     headers: str = ""
-    """The record's headers, one ``name=value`` per line."""
+    """The record's headers, one ``name=value`` or one JSON pair, such as ``["name", null]``, per line."""
     partition: str = ""
     """The partition to send to. If the string is empty, the producer chooses the partition from the key."""
+    timestamp: str = ""
+    """The timestamp in milliseconds since the epoch. An empty string means the time of sending."""
 
     def _content(self) -> _Content:
         return _Content(
@@ -53,18 +70,15 @@ class SendRecord(Action, frozen=True):
             key=encode_pattern(self.key) if self.key else None,
             headers=tuple(_parse_header(line) for line in self.headers.split("\n") if line.strip()),
             partition=parse_number(self.partition, "partition") if self.partition.strip() else None,
+            timestamp_ms=parse_number(self.timestamp, "timestamp") if self.timestamp else None,
         )
 
     async def plan(self, site: Site) -> Plan:
         content = self._content()
         topic = await _topic(site, self.topic, content.partition)
-        warnings = _check(topic, content) + _invalid_json_warning(content.value)
-        return Plan(
-            _command(site, self.topic, content), warnings=warnings, destroys=_deletes_key(topic, content)
-        )
-
-    async def run(self, site: Site) -> str:
-        return await _send(site, self.topic, self._content())
+        says = "The value is empty. " if content.value == b"" else ""
+        command = _command(site, self.topic, content)
+        return _plan(site, topic, content, command, says, _invalid_json_warning(content.value))
 
 
 class SendAgain(Action, frozen=True):
@@ -80,10 +94,11 @@ class SendAgain(Action, frozen=True):
     """The destination topic. A copy in the same topic keeps its partition. In another topic, the key
     determines the partition.
     """
+    timestamp: str = ""
+    """The timestamp of the record that the user is looking at, which tells it from a recreated topic's."""
 
-    async def _record(self, site: Site) -> Record:
-        index = parse_number(self.partition, "partition")
-        view = partition_of(await _topic(site, self.topic, index), index)
+    async def _record(self, site: Site, source: TopicView) -> Record:
+        view = partition_of(source, parse_number(self.partition, "partition"))
         offset = parse_number(self.offset, "offset")
         frames, aborted = await OffsetFinder(cluster_of(site.log), READ_COMMITTED).read_at(view, offset, 1)
 
@@ -95,63 +110,94 @@ class SendAgain(Action, frozen=True):
         record = record_at(frames, offset) if is_visible else None
         if record is None:
             raise OffsetOutOfRange(f"{view} has no record at offset {offset} that is visible to consumers")
+        if self.timestamp not in ("", str(record.timestamp_ms)):
+            raise ConfigError(
+                f"{view} has another record at offset {offset} than the one shown, because the topic was "
+                "created again: reload the page"
+            )
         return record
 
-    async def _content(self, site: Site) -> _Content:
-        record = await self._record(site)
-        partition = parse_number(self.partition, "partition") if self.to == self.topic else None
-        return _Content(
-            value=record.value,
-            key=record.key,
-            headers=record.headers,
-            partition=partition,
-            timestamp_ms=record.timestamp_ms,
-        )
-
     async def plan(self, site: Site) -> Plan:
-        """Return the preview of the copy: the equivalent shell pipeline, and warnings for the user."""
-        content = await self._content(site)
-        destination = await _topic(site, self.to, content.partition)
-        place = f"{int(self.partition)}:{int(self.offset)}"
+        source = await _topic(site, self.topic, parse_number(self.partition, "partition"))
+        record = await self._record(site, source)
+        partition = record.partition if self.to == self.topic else None
+        content = _Content(record.value, record.key, record.headers, partition, record.timestamp_ms)
+        destination = await _topic(site, self.to, partition)
+
+        place = f"{record.partition}:{record.offset}"
         read = site.shell.command("raftlog consume --json", [self.topic], [("-p", place)])
         write = site.shell.command("raftlog produce --json", [self.to], [("--by-key", self.to != self.topic)])
-        says = (
-            "The copy will have the same key, value, headers and timestamp. Consumers receive it as a "
-            "new record."
-        )
-        return Plan(
-            f"{read} | {write}",
-            says,
-            warnings=_check(destination, content),
-            # A copy of a tombstone deletes its key if the destination is compacted.
-            destroys=_deletes_key(destination, content),
-        )
-
-    async def run(self, site: Site) -> str:
-        return await _send(site, self.to, await self._content(site))
+        says = "Consumers receive the copy as a new record, with the same key, value and headers. "
+        plan = _plan(site, destination, content, f"{read} | {write}", says)
+        return replace(plan, basis={**plan.basis, **topic_identity(source.name, source.topic_id)})
 
 
 async def _topic(site: Site, name: str, partition: int | None) -> TopicView:
-    """Return a topic. If a partition is given, make sure that the topic has it."""
+    """Return a topic as it is now. If a partition is given, make sure that the topic has it."""
+    cluster = cluster_of(site.log)
+    topic = await cluster.current_topic(validate_topic_name(name), timeout=TIMEOUT_MS / 1000)
     if partition is not None:
-        await cluster_of(site.log).partition(validate_topic_name(name), partition, timeout=TIMEOUT_MS / 1000)
-    return await cluster_of(site.log).topic(validate_topic_name(name), timeout=TIMEOUT_MS / 1000)
+        await cluster.partition(name, partition, timeout=TIMEOUT_MS / 1000)
+    return topic
 
 
-def _parse_header(line: str) -> tuple[str, bytes]:
+def _parse_header(line: str) -> tuple[str, bytes | None]:
+    value: str | None
     name, equals, value = line.partition("=")
-    if not equals or not name:
-        raise ConfigError(f"headers must have one name=value per line, got {line[:40]!r}")
-    return name, encode_pattern(value)
+    is_valid = bool(equals and name)
+    if line.startswith("["):
+        with suppress(msgspec.DecodeError):
+            name, value = msgspec.json.decode(line, type=tuple[str, str | None])
+            is_valid = True
+    if not is_valid:
+        raise ConfigError(f'headers must have one name=value or ["name", null] per line, got {line[:40]!r}')
+    return name, None if value is None else encode_pattern(value)
 
 
-def _check(topic: TopicView, content: _Content) -> list[str]:
-    """Raise an error if the topic would reject the record. Otherwise return warnings for the user."""
+def _plan(
+    site: Site, topic: TopicView, content: _Content, command: str, says: str, warnings: Sequence[str] = ()
+) -> Plan:
+    """Return the plan that sends this content. Raise an error if the topic would reject it."""
+    _check(topic, content)
+    deletes_key = _deletes_key(topic, content)
+    if deletes_key:
+        warnings = ["the topic is compacted, so this permanently deletes the key", *warnings]
+
+    if content.partition is not None:
+        where = f"partition {content.partition}"
+    else:
+        where = "any partition" if content.key is None else "the partition of its key"
+    if content.timestamp_ms is None:
+        when = "the current time"
+    elif topic.config.get("message_timestamp_type") == "LogAppendTime":
+        when = "the current time, because the topic has LogAppendTime"
+    else:
+        when = "the original's timestamp"
+
+    async def apply(_: Confirmation) -> str:
+        return await _send(site, topic.name, content)
+
+    return Plan(
+        basis={**topic_identity(topic.name, topic.topic_id), "the record's timestamp": when},
+        apply=apply,
+        command=command,
+        says=f"{says}The record is written to {where}, with {when}.",
+        warnings=warnings,
+        destroys=deletes_key,
+    )
+
+
+def _check(topic: TopicView, content: _Content) -> None:
     if is_compacted(topic.config) and content.key is None:
         raise ConfigError(f"topic {topic.name!r} is compacted, so each record needs a key")
-    if _deletes_key(topic, content):
-        return ["the topic is compacted, so this permanently deletes the key"]
-    return []
+    if content.timestamp_ms is not None:
+        check_timestamp(content.timestamp_ms)
+
+    parts = [content.key, content.value, *(part for header in content.headers for part in header)]
+    size = RECORD_OVERHEAD + sum(len(part or b"") for part in parts)
+    size_max = topic.config.get("max_message_bytes", TopicConfig.model_fields["max_message_bytes"].default)
+    if size + BATCH_HEADER_BYTES > size_max:
+        raise too_large(size, size_max, topic.name)
 
 
 def _deletes_key(topic: TopicView, content: _Content) -> bool:
@@ -174,7 +220,7 @@ def _invalid_json_warning(value: bytes | None) -> list[str]:
 def _command(site: Site, topic: str, content: _Content) -> str:
     """Build the ``raftlog produce`` command that sends this record.
 
-    The command uses a plain input line and options if all parts are printable text, and JSON input otherwise.
+    The command uses a plain input line and options if that is unambiguous, and JSON input otherwise.
     """
     key = _to_json_value(content.key)
     value = _to_json_value(content.value)
@@ -182,7 +228,14 @@ def _command(site: Site, topic: str, content: _Content) -> str:
     texts = [value, "" if key is None else key, *(part for header in headers for part in header)]
     partition_option = ("--partition", content.partition)
 
-    if all(isinstance(text, str) and text.isprintable() for text in texts):
+    # ``raftlog produce`` takes a line that begins like a list for a whole JSON file, and rejects it.
+    is_plain = (
+        all(isinstance(text, str) and text.isprintable() and len(text) < _WORD_MAX for text in texts)
+        and all(name and "=" not in name for name, _ in headers)
+        and "" not in (key, str(value).strip())
+        and not str(value).lstrip().startswith("[")
+    )
+    if is_plain and content.timestamp_ms is None:
         options = [
             ("--key", key),
             *(("--header", f"{name}={text}") for name, text in headers),
@@ -190,7 +243,11 @@ def _command(site: Site, topic: str, content: _Content) -> str:
         ]
         return piped(str(value), site.shell.command("raftlog produce", [topic], options))
 
-    record = {"key": key, "value": value} | ({"headers": headers} if headers else {})
+    record: dict[str, object] = {"key": key, "value": value}
+    if headers:
+        record["headers"] = headers
+    if content.timestamp_ms is not None:
+        record["timestamp_ms"] = content.timestamp_ms
     command = site.shell.command("raftlog produce --json", [topic], [partition_option])
     return piped(msgspec.json.encode(record).decode(), command)
 

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from raftlog.api.extension import LOOKUP_TIMEOUT_S, cluster_of, find_hazard
+from raftlog.client.admin.previews.preview import Preview, format_count, topic_identity
+from raftlog.client.admin.previews.topics import TopicPreviews
 from raftlog.config import TopicConfig
-from raftlog.console.actions.action import Action, Plan, format_count
+from raftlog.console.actions.action import Action, Confirmation, Plan
 from raftlog.console.listing import parse_number
-from raftlog.errors import ConfigError, RaftlogError, TopicExists, UnknownTopic
+from raftlog.errors import ConfigError, RaftlogError
 from raftlog.record.retention_changes import deleting_settings
 from raftlog.util.commands import Option
-from raftlog.util.names import validate_topic_name
 from raftlog.util.units import format_setting
 
 if TYPE_CHECKING:
@@ -62,21 +63,11 @@ class CreateTopic(_TopicForm, frozen=True):
     """Creates a topic, like ``raftlog topics create``."""
 
     async def plan(self, site: Site) -> Plan:
-        validate_topic_name(self.topic)
-        doubt = TopicConfig.model_validate(self.explicit_settings).doubt
-        if self.topic in (await site.latest_sample()).topics:
-            # The topic may have been deleted since the console last polled the cluster.
-            with contextlib.suppress(UnknownTopic):
-                await site.log.describe_topic(self.topic)
-                raise TopicExists(f"topic {self.topic!r} already exists")
-        command = site.shell.command("raftlog topics create", [self.topic], self.options())
-        return Plan(command, warnings=[doubt] if doubt else [])
-
-    async def run(self, site: Site) -> str:
-        await site.log.create_topic(
+        preview = await TopicPreviews(cluster_of(site.log)).creation(
             self.topic, self.partition_count or 1, self.replication_factor or "auto", self.explicit_settings
         )
-        return f"Topic {self.topic} was created."
+        command = site.shell.command("raftlog topics create", [self.topic], self.options())
+        return Plan.of(preview, command, lambda _: f"Topic {self.topic} was created.")
 
 
 class AlterTopic(_TopicForm, frozen=True):
@@ -84,8 +75,6 @@ class AlterTopic(_TopicForm, frozen=True):
 
     force: bool = False
     """Whether to add partitions even if that makes results wrong."""
-    without_point: bool = False
-    """Whether the user has agreed to continue although no restore point can be taken."""
 
     async def plan(self, site: Site) -> Plan:
         """Check the changes, and return their preview: the equivalent shell command, and warnings for the
@@ -97,6 +86,7 @@ class AlterTopic(_TopicForm, frozen=True):
         described = await site.log.describe_topic(self.topic)
         grows = self._adds_partitions(len(described.partitions))
 
+        steps = await self._steps(site, described)
         before, after = self._configs(described)
         losses = list(_data_loss_warnings(before, after))
         if grows:
@@ -115,15 +105,40 @@ class AlterTopic(_TopicForm, frozen=True):
             ("--allow-key-reorder", grows),
             ("--force", grows and self.force),
         ]
+        basis = topic_identity(self.topic, bytes.fromhex(described.topic_id))
+        for step in steps.values():
+            basis.update(step.basis)
         return Plan(
-            site.shell.command("raftlog topics alter", [self.topic], options),
+            basis=basis,
+            apply=partial(self._apply, steps),
+            command=site.shell.command("raftlog topics alter", [self.topic], options),
             warnings=warnings,
             destroys=bool(losses),
             # If data may be lost, the user must type the topic's name to confirm.
             asks=self.topic if losses else "",
-            # The action is rejected if the topic is recreated, with a new id, after this preview.
-            subject=described.topic_id,
+            takes_point=bool(losses),
         )
+
+    async def _steps(self, site: Site, described: TopicDescription) -> dict[str, Preview[Any]]:
+        """Preview the requests that make the change. Each key says what is true of the topic afterwards."""
+        previews = TopicPreviews(cluster_of(site.log))
+        topic_id = bytes.fromhex(described.topic_id)
+        steps: dict[str, Preview[Any]] = {}
+        if self.settings:
+            # A field that was left empty gets None, which resets the setting to its default.
+            settings = dict.fromkeys(self.settings) | self.explicit_settings
+            steps["has its new settings"] = await previews.new_settings(self.topic, topic_id, settings)
+
+        results = []
+        if self.partition_count is not None:
+            results.append(f"has {format_count(self.partition_count, 'partition')}")
+        if self.replication_factor is not None:
+            results.append("is having its replicas adjusted in the background")
+        if results:
+            steps[", and ".join(results)] = await previews.new_layout(
+                self.topic, topic_id, self.partition_count, self.replication_factor
+            )
+        return steps
 
     def _adds_partitions(self, current_count: int) -> bool:
         """Return whether the form asks for more partitions. Raise ConfigError if it asks for fewer."""
@@ -161,30 +176,13 @@ class AlterTopic(_TopicForm, frozen=True):
         new = TopicConfig.model_validate(self.explicit_settings).model_dump(exclude_unset=True)
         return TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)
 
-    async def run(self, site: Site) -> str:
-        """Apply the changes one after another, and return a sentence for the user.
-
-        The changes are not atomic. If a later one fails, the error says which ones have been applied.
-        """
-        log = site.log
+    async def _apply(self, steps: dict[str, Preview[Any]], confirmation: Confirmation) -> str:
+        """Apply the steps one after another. If a later one fails, the error says which were applied."""
         done = []
         try:
-            if self.settings:
-                await log.alter_topic(
-                    self.topic,
-                    # A field that was left empty gets None, which resets the setting to its default.
-                    dict.fromkeys(self.settings) | self.explicit_settings,
-                    require_point=not self.without_point,
-                )
-                done.append("has its new settings")
-            if self.partition_count is not None:
-                added = self.partition_count - len((await log.describe_topic(self.topic)).partitions)
-                if added:
-                    await log.add_partitions(self.topic, added, allow_key_reorder=True, force=self.force)
-                done.append(f"has {format_count(self.partition_count, 'partition')}")
-            if self.replication_factor is not None:
-                await log.set_replication(self.topic, self.replication_factor)
-                done.append("is having its replicas adjusted in the background")
+            for result, step in steps.items():
+                await step.apply(not confirmation.without_point)
+                done.append(result)
         except RaftlogError as error:
             if not done:
                 raise
@@ -218,15 +216,12 @@ class DeleteTopic(Action, frozen=True):
     """Deletes a topic, like ``raftlog topics delete``."""
 
     topic: str
-    without_point: bool = False
-    """Whether the user has agreed to continue although no restore point can be taken."""
 
     async def plan(self, site: Site) -> Plan:
-        described = await site.log.describe_topic(self.topic)
+        preview = await TopicPreviews(cluster_of(site.log)).deletion(self.topic)
         sample = await site.latest_sample()
 
-        records = format_count(sum(partition.records for partition in described.partitions), "record")
-        says = f"This deletes the topic and its {records}."
+        says = preview.says
         readers = [reader.group for reader in sample.readers.get(self.topic, [])]
         readers += [queue.group for queue in sample.queues_by_topic.get(self.topic, [])]
         if readers:
@@ -234,8 +229,12 @@ class DeleteTopic(Action, frozen=True):
             more = f" and {unnamed} more" if unnamed > 0 else ""
             says += f" It is read by {', '.join(readers[:_READERS_NAMED_MAX])}{more}."
         command = site.shell.command("raftlog topics delete", [self.topic])
-        return Plan(command, says, destroys=True, asks=self.topic, subject=described.topic_id)
-
-    async def run(self, site: Site) -> str:
-        await site.log.delete_topic(self.topic, require_point=not self.without_point)
-        return f"Topic {self.topic} was deleted."
+        return Plan.of(
+            preview,
+            command,
+            lambda _: f"Topic {self.topic} was deleted.",
+            says=says,
+            destroys=True,
+            asks=self.topic,
+            takes_point=True,
+        )

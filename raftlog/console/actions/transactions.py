@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
 
+from raftlog.api.extension import cluster_of
+from raftlog.client.admin.previews.transactions import TransactionPreviews
 from raftlog.console.actions.action import Action, Plan
 from raftlog.console.listing import parse_number
 from raftlog.util.names import validate_topic_name
@@ -14,7 +16,6 @@ if TYPE_CHECKING:
     from raftlog.console.site import Site
 
 EPOCH_MAX: Final = 2**15 - 1
-_ONLY_FENCES_NOTICE: Final = "aborting only fences its producer by ending the current epoch"
 
 
 class AbortTransaction(Action, frozen=True):
@@ -31,41 +32,21 @@ class AbortTransaction(Action, frozen=True):
     epoch: Annotated[int, Meta(ge=0, le=EPOCH_MAX)] = 0
 
     async def plan(self, site: Site) -> Plan:
-        """Return the preview of the abort: the equivalent shell command, and its consequences."""
-        says = "Consumers that read only committed records will not see the records of this transaction."
+        previews = TransactionPreviews(cluster_of(site.log))
         if self.id is not None:
-            transaction = await site.log.describe_transaction(self.id)
+            preview = await previews.abort(self.id)
             command = site.shell.command("raftlog transactions abort", [self.id])
-            # Allow the abort even though no transaction is open. It bumps the producer epoch, which is the
-            # first step in aborting a hanging transaction of this transactional id.
-            if transaction.state != "ongoing":
-                return Plan(command, warnings=[f"{self.id} has no open transaction: {_ONLY_FENCES_NOTICE}"])
-
-            # Identify the transaction by producer id and epoch. Its ``start_ms`` can vary between responses.
-            subject = f"{transaction.producer_id} {transaction.epoch}"
-            return Plan(
-                command,
-                f"{says} Its producer will get a TransactionAborted error.",
-                destroys=True,
-                subject=subject,
-            )
-
-        # Without a transactional id, the target is a hanging transaction in one partition.
-        options = [
-            ("--topic", validate_topic_name(self.topic)),
-            ("--partition", self.partition),
-            ("--producer-id", parse_number(self.producer_id, "producer_id")),
-            ("--epoch", self.epoch),
-        ]
-        return Plan(site.shell.command("raftlog transactions abort", [], options), says, destroys=True)
-
-    async def run(self, site: Site) -> str:
-        if self.id is not None:
-            transaction = await site.log.describe_transaction(self.id)
-            await site.log.abort_transaction(self.id)
-            if transaction.state != "ongoing":
-                return f"{self.id} had no open transaction: {_ONLY_FENCES_NOTICE}."
         else:
+            topic = validate_topic_name(self.topic)
             producer_id = parse_number(self.producer_id, "producer_id")
-            await site.log.abort_hanging_transaction(self.topic, self.partition, producer_id, self.epoch)
-        return "The transaction was aborted."
+            preview = await previews.abort_hanging(topic, self.partition, producer_id, self.epoch)
+            options = [
+                ("--topic", topic),
+                ("--partition", self.partition),
+                ("--producer-id", producer_id),
+                ("--epoch", self.epoch),
+            ]
+            command = site.shell.command("raftlog transactions abort", [], options)
+
+        done = "The transaction was aborted." if preview.is_open else f"The epoch of {self.id} was ended."
+        return Plan.of(preview, command, lambda _: done, destroys=preview.is_open)

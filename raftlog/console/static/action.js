@@ -2,8 +2,12 @@
 // the equivalent shell command, and the button that runs the action.
 
 import { ask } from "./api.js";
-import { copyable, dialog, inlineCommand, tell } from "./controls.js";
+import { copyable, dialog, inlineCommand, sentence, tell } from "./controls.js";
 import { h, update } from "./dom.js";
+
+const RETRY_MS = 2000;
+const INVALID = 400;
+const OUTCOME_UNKNOWN = 504;
 
 /**
  * Opens the dialog for an action. `settings` has these properties:
@@ -14,6 +18,7 @@ import { h, update } from "./dom.js";
  * fields: Elements that contain named inputs.
  * wish: (input values by name) => the action's request body. Passwords are added only when the action is run.
  * dress: A callback (values, inputs) that shows or hides the fields that depend on other fields.
+ * details: (the plan's rows) => the element that shows them.
  * done: A callback that gets the request body after the action has succeeded, unless the user has left the page.
  */
 export function act(view, settings) {
@@ -21,11 +26,12 @@ export function act(view, settings) {
 }
 
 class ActionDialog {
-  constructor(view, { action, title, does, fields = [], wish = (values) => values, dress = () => {}, done = () => {} }) {
-    Object.assign(this, { view, action, wish, dress, done });
+  constructor(view, { action, title, does, fields = [], wish = (values) => values, dress = () => {}, details = () => null, done = () => {} }) {
+    Object.assign(this, { view, action, wish, dress, details, done });
     this.found = null; // { plan, seal, wish } for the current input
     this.problem = ""; // why there is no plan for the current input
     this.failure = ""; // why running the action failed
+    this.doubt = ""; // why it is unknown whether the action was run
     this.planning = null;
     this.fields = h("fieldset", { class: "inputs", oninput: () => this.change() }, fields);
     this.shown = h("div", { class: "plan" });
@@ -59,6 +65,10 @@ class ActionDialog {
   change() {
     this.failure = "";
     this.dress(this.values(), this.fields.elements);
+    const input = JSON.stringify(this.values());
+    // A password is not part of the plan, and so does not replace the one that the user has seen.
+    if (input === this.input) return this.show();
+    this.input = input;
     this.plan();
   }
 
@@ -67,19 +77,25 @@ class ActionDialog {
     this.isStale = true;
     this.planning ??= (async () => {
       await null; // yield, so that `this.planning` is assigned before this function can reset it
+      clearTimeout(this.timer);
+      let mayPass = false; // whether what prevents the action can end without new input
       while (this.isStale && this.element.open) {
         this.isStale = false;
+        const { input } = this;
         const wish = this.wish(this.values());
         const lacking = this.inputs.find((each) => each.type !== "password" && each.validity.valueMissing);
         try {
-          this.found = lacking ? null : { ...(await this.view.post(`plan/${this.action}`, wish)), wish };
+          this.found = lacking ? null : { ...(await this.view.post(`plan/${this.action}`, wish)), wish, input };
           this.problem = lacking ? "Fill in the required fields to see the command." : "";
+          mayPass = Boolean(this.found?.plan.obstacle);
         } catch (error) {
           [this.found, this.problem] = [null, error.message];
+          mayPass = error.status !== INVALID;
         }
         this.show();
       }
       this.planning = null;
+      if (mayPass && this.element.open && this.element.isConnected) this.timer = setTimeout(() => this.plan(), RETRY_MS);
     })();
     this.show();
     return this.planning;
@@ -92,18 +108,23 @@ class ActionDialog {
     update(
       this.shown,
       plan?.says && h("p", {}, plan.says),
+      plan?.rows.length > 0 && this.details(plan.rows),
       h("ul", { class: "warnings", "aria-live": "polite" }, plan?.warnings.map((each) => h("li", {}, h("strong", {}, "Warning: "), `${each}.`))),
+      plan?.obstacle && h("p", { class: "obstacle", role: "status" }, plan.obstacle),
       plan && !this.view.mayWrite && onlyReads(),
-      plan ? copyable(plan.command) : !failure && h("p", { class: "pending", "aria-live": "polite" }, this.problem || "Checking…"),
-      failure && h("p", { class: "failure", role: "alert" }, failure),
+      plan ? copyable(plan.command) : !failure && h("p", { class: "pending", "aria-live": "polite" }, h("span", {}, sentence(this.problem || "Checking…"))),
+      failure && h("p", { class: "failure", role: "alert" }, sentence(failure)),
+      this.doubt && h("p", { class: "failure", role: "alert" }, this.doubt),
+      this.isSending && h("p", { class: "muted", role: "status" }, progress(plan, Date.now() - this.sentAt)),
     );
+    this.shown.setAttribute("aria-busy", `${Boolean(plan) && this.found.input !== this.input}`);
     const asks = (this.view.mayWrite && plan?.asks) || "";
     const isNew = asks && this.confirmation.hidden;
     this.confirmation.hidden = !asks;
     update(this.question, "Type ", h("strong", {}, asks), " to confirm");
     if (isNew && isFixed) this.typed.focus();
     this.go.className = plan?.destroys ? "danger" : "main";
-    this.go.disabled = (isFixed && !plan) || Boolean(asks && this.typed.value !== asks);
+    this.go.disabled = (isFixed && !plan) || Boolean(this.isOver || plan?.obstacle || (asks && this.typed.value !== asks));
     this.go.setAttribute("aria-busy", `${Boolean(this.isRunning)}`);
   }
 
@@ -123,10 +144,11 @@ class ActionDialog {
     if (this.isRunning || !this.view.mayWrite) return;
     this.isRunning = true;
     try {
-      const seen = this.found?.seal;
+      const seen = this.found;
       await this.planning;
       if (!this.found) this.failure = this.problem;
-      else if (this.found.seal === seen || isHarmless(this.found.plan)) await this.run();
+      // The user may press Enter before the plan for the latest input has arrived.
+      else if (this.found === seen || (this.found.input !== seen?.input && isHarmless(this.found.plan))) await this.run();
     } finally {
       this.isRunning = false;
       this.show();
@@ -138,28 +160,50 @@ class ActionDialog {
     const { again, ...passwords } = this.values(true);
     if (!this.element.open) return;
     if (again !== passwords.password) return void (this.failure = "The passwords do not match.");
+    [this.isSending, this.sentAt, this.failure] = [true, Date.now(), ""];
+    const ticking = setInterval(() => this.show(), 1000);
     this.show();
     try {
       // This request is not aborted when the user leaves the page. Its outcome is then shown on the next page.
-      const { said } = await ask(`do/${this.action}`, { query: { seal, typed: this.typed.value }, body: { ...wish, ...passwords } });
+      const { said } = await ask(`do/${this.action}`, { query: { seal, typed: this.typed.value }, body: passwords });
       this.element.close();
       tell(said);
       if (!this.view.signal.aborted) await this.done(wish);
       if (document.activeElement === document.body) this.view.main.focus({ preventScroll: true }); // the button that opened the dialog is gone
     } catch (error) {
-      if (!this.element.open || !this.element.isConnected) return tell(error.message, true);
-      this.failure = error.message;
-      this.plan();
+      this.fail(error);
     } finally {
+      this.isSending = false;
+      clearInterval(ticking);
       dispatchEvent(new Event("renewed"));
     }
+  }
+
+  fail({ status, message }) {
+    const isUnknown = !status || status === OUTCOME_UNKNOWN;
+    const doubt = `This may have been done, because there was no response: ${message.replace(/\.$/, "")}.`;
+    if (!this.element.open || !this.element.isConnected) return tell(isUnknown ? doubt : message, true);
+    if (!isUnknown) {
+      this.failure = message;
+      this.isOver = Boolean(this.doubt);
+      return void (this.isOver || this.plan());
+    }
+    // A new plan could repeat the change. The server applies this one only once, so asking it again is safe.
+    this.fields.disabled = true;
+    this.isOver = status === OUTCOME_UNKNOWN;
+    this.doubt = `${doubt} ${this.isOver ? "Check the result before you try again." : "Confirm again to get the outcome. It will not be done twice."}`;
   }
 }
 
 /** Returns whether a plan may run unseen, when the user pressed Enter before the plan arrived. */
-const isHarmless = (plan) => !plan.destroys && !plan.warnings.length;
+const isHarmless = (plan) => !plan.destroys && !plan.warnings.length && !plan.obstacle;
 
-export const onlyReads = () =>
+function progress(plan, ms) {
+  const waited = ms < 1000 ? "" : ` (${Math.floor(ms / 1000)} s)`;
+  return `Working${waited}…${plan?.takes_point ? " If the cluster has an archive, a restore point is taken first." : ""}`;
+}
+
+const onlyReads = () =>
   h("p", { class: "note" }, "This console is read-only. Start it with ", inlineCommand("raftlog console --write"), ", or run this command:");
 
 /** Wraps an input with its label and an optional hint below it. */

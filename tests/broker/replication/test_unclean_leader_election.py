@@ -73,7 +73,7 @@ def test_the_loss_can_be_accepted_on_a_leaderless_partition(way: str) -> None:
         assert (health.state, [each.kind for each in health.problems]) == ("failing", ["power"])
         assert command in str(health)
         with pytest.raises(RequestTimeout, match="lost power together") as told:
-            await GroupAdmin(client).targets(TOPIC, "latest")
+            await GroupAdmin(client)._resolve_reset_offsets(TOPIC, "latest")
         assert command in str(told.value)
         producer = ProducerCore(
             client, ProducerConfig(delivery_timeout_ms=10_000), host.loop, host.loop.call_soon

@@ -476,11 +476,9 @@ def test_the_preview_of_a_reset_counts_records(cluster: LocalCluster, pages: Pag
     pages.wait_for("The group reads 3 records again.", "dialog")
     assert "repeats 3" in pages.text("dialog table")
     pages.find("dialog option[value=offset]").click()
-    field = pages.find("dialog label:last-child input")
-    field.send_keys(Keys.BACKSPACE, "2", Keys.TAB)
+    pages.find("dialog [name=offset]").send_keys(Keys.BACKSPACE, "2")
     pages.wait_for("The group reads 1 record again.", "dialog")
-    field.send_keys(Keys.BACKSPACE, Keys.TAB)
-    pages.wait_for("--to 0 --partition 0", "dialog")
+    assert "--to 0=2" in pages.text("dialog .command")
 
 
 @pytest.mark.slow

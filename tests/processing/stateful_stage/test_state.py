@@ -331,7 +331,7 @@ def test_offsets_that_are_behind_the_state_are_handled(
     world.add("aa")
     world.count()
     world.add("a")
-    world.ask(lambda log: log.reset_offsets("g", "in", "earliest"))
+    world.ask(lambda log: log.commit_offsets("g", {("in", 0): 0}))
     world.follow(mismatch(world, "already includes the records below offset 2").split("; or,")[choice])
     world.count()
     assert world.values()[2:] == values

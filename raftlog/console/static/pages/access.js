@@ -9,7 +9,8 @@ import { List } from "../table.js";
 const small = (text, label, open) => button(`${text}…`, open, { class: "small", "aria-label": `${text}: ${label}` });
 const buttons = (...some) => h("span", { class: "buttons" }, some);
 const muted = (text) => h("span", { class: "muted" }, text);
-const name = (text) => h("strong", { class: "long" }, text);
+/** Renders a name. Quotes show the spaces at its ends, without which it would look like another name. */
+const name = (text) => h("strong", { class: "long exact" }, text === text.trim() ? text : `“${text}”`);
 
 const KINDS = {
   users: {
@@ -17,7 +18,7 @@ const KINDS = {
     says: ({ login, tls }) => `${login === "required" ? "Clients must log in." : "Logins are optional, so clients can connect without one."} TLS is ${tls}.`,
     columns: (view, done) => [
       { name: "name", label: "User", sorts: true, cell: (user) => [name(user.name), user.is_me && muted(" (you)"), user.is_super && h("span", { class: "badge warn" }, "super user")] },
-      { name: "permissions", label: "Permissions", right: true, sorts: true, cell: (user) => h("a", { href: link("/access", { of: "permissions", search: user.name }) }, count(user.permissions)) },
+      { name: "permissions", label: "Permissions", right: true, sorts: true, cell: (user) => h("a", { href: link("/access", { of: "permissions", user: user.name }) }, count(user.permissions)) },
       { label: "", right: true, cell: (user) => buttons(small("Password", user.name, () => setPassword(view, done, user.name)), small("Remove", user.name, () => removeUser(view, done, user.name))) },
     ],
   },
@@ -60,18 +61,20 @@ const limits = (quota) => LIMITS.filter(({ name }) => name in quota.limits).map(
 export function open(view) {
   const here = Object.hasOwn(KINDS, view.query.of) ? view.query.of : "users";
   const kind = KINDS[here];
+  const user = here === "permissions" ? view.query.user : undefined;
   view.title(kind.name);
   const list = new List(view, kind.sort);
   const done = () => list.refresh();
   list.refresh = view.live(async () => {
-    const found = await view.get(`access/${here}`, list.query);
+    const found = await view.get(`access/${here}`, { ...list.query, user });
     const [text, add] = kind.add;
     view.show(
       h("header", {}, h("h1", {}, "Access"), list.search(`Search ${here}`), button(text, () => add(view, done), { class: "main" })),
       tabs("Access sections", Object.entries(KINDS).map(([of, each]) => ({ name: each.name, href: link("/access", { of }), number: found.counts[of], isHere: of === here }))),
+      user && h("p", {}, "These permissions name the user ", name(user), ". ", h("a", { href: link("/access", { of: here }) }, "Show all")),
       list.table(found, {
         columns: kind.columns(view, done), key: (each) => JSON.stringify([each.text, each.user, each.client_id]), label: kind.name, what: kind.what,
-        empty: list.query.search ? `No ${kind.what} matches the search.` : kind.empty,
+        empty: list.query.search ? `No ${kind.what} matches the search.` : user ? "No permission names this user." : kind.empty,
       }),
       h("p", { class: "muted" }, kind.says(found)),
     );

@@ -1,7 +1,7 @@
 // The page for a single group: its members, and its lag in each partition.
 
 import { chart, spark } from "../chart.js";
-import { state } from "../controls.js";
+import { link, state } from "../controls.js";
 import { h } from "../dom.js";
 import { flowSection } from "../flow.js";
 import { amount, count, counted, duration, rate, time } from "../format.js";
@@ -144,7 +144,7 @@ const topicLink = (topic) => h("a", { href: `/topics/${topic}` }, topic);
 const DEAD_LETTERS = [
   { label: "From topic", cell: (each) => topicLink(each.topic) },
   { label: "In topic", cell: (each) => topicLink(each.dead_letter_topic) },
-  { label: "Neither retried nor removed", right: true, cell: (each) => amount(each.count) },
+  { label: "Neither retried nor removed", right: true, cell: (each) => h("a", { href: link("/dead-letters", { topic: each.topic, group: each.group, source: each.dead_letter_topic }) }, amount(each.count)) },
 ];
 
 // -- members and partitions ----------------------------------------------------------------------------------
