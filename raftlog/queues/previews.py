@@ -100,7 +100,8 @@ def _effect_of(origins: Counter[_Origin], rejected: list[LetterOutcome], topic: 
         sentences.append(_PROCESSOR_NOTICE)
     if rejected:
         first = rejected[0]
-        sentences.append(f"It leaves {len(rejected):,} more, such as {first.letter}: {first.refusal}.")
+        others_left = format_count(len(rejected), "other dead letter")
+        sentences.append(f"{others_left} will stay. The reason for {first.letter} is: {first.refusal}.")
     return " ".join(sentences)
 
 

@@ -30,7 +30,7 @@ from raftlog.record.search import Filter, encode_pattern
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
-    from raftlog.api.extension import TopicView
+    from raftlog.api.extension import PartitionView, TopicView
     from raftlog.console.site import Site
     from raftlog.record.types import Headers, Record
 
@@ -97,8 +97,7 @@ class SendAgain(Action, frozen=True):
     timestamp: str = ""
     """The timestamp of the record that the user is looking at, which tells it from a recreated topic's."""
 
-    async def _record(self, site: Site, source: TopicView) -> Record:
-        view = partition_of(source, parse_number(self.partition, "partition"))
+    async def _record(self, site: Site, view: PartitionView) -> Record:
         offset = parse_number(self.offset, "offset")
         frames, aborted = await OffsetFinder(cluster_of(site.log), READ_COMMITTED).read_at(view, offset, 1)
 
@@ -118,13 +117,14 @@ class SendAgain(Action, frozen=True):
         return record
 
     async def plan(self, site: Site) -> Plan:
-        source = await _topic(site, self.topic, parse_number(self.partition, "partition"))
-        record = await self._record(site, source)
-        partition = record.partition if self.to == self.topic else None
+        index = parse_number(self.partition, "partition")
+        source = await _topic(site, self.topic, index)
+        record = await self._record(site, partition_of(source, index))
+        partition = index if self.to == self.topic else None
         content = _Content(record.value, record.key, record.headers, partition, record.timestamp_ms)
         destination = await _topic(site, self.to, partition)
 
-        place = f"{record.partition}:{record.offset}"
+        place = f"{index}:{record.offset}"
         read = site.shell.command("raftlog consume --json", [self.topic], [("-p", place)])
         write = site.shell.command("raftlog produce --json", [self.to], [("--by-key", self.to != self.topic)])
         says = "Consumers receive the copy as a new record, with the same key, value and headers. "

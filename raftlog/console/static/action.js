@@ -33,7 +33,8 @@ class ActionDialog {
     this.failure = ""; // why running the action failed
     this.doubt = ""; // why it is unknown whether the action was run
     this.planning = null;
-    this.fields = h("fieldset", { class: "inputs", oninput: () => this.change() }, fields);
+    const onchange = (event) => event.target.matches("select") && this.change(); // automation sends a list no input event
+    this.fields = h("fieldset", { class: "inputs", oninput: () => this.change(), onchange }, fields);
     this.shown = h("div", { class: "plan" });
     this.typed = h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", oninput: () => this.show() });
     this.question = h("span");

@@ -43,7 +43,7 @@ export function sendRecord(view, topic, done, original = null) {
   act(view, {
     action: "send-record", title: `Send a record to ${topic}`, does: "Send", done,
     fields: [
-      field("Value", area("value", { rows: 6 }), "Enter text, or bytes as hex:00ff. Press Ctrl-Enter to send."),
+      field("Value", area("value", { rows: 4 }), "Enter text, or bytes as hex:00ff. Press Ctrl-Enter to send."),
       row(
         field("Key", text("key", { value: typed.key ?? "", placeholder: "none" })),
         field("Partition", text("partition", { inputmode: "numeric" })),

@@ -414,4 +414,4 @@ def test_a_dialog_does_what_it_previewed_or_nothing(
     assert any(f"/api/do/{action}?" in address for address in requests)
     pages.driver.get("about:blank")
     # A rejected request is logged, but a script must not fail.
-    assert [error for error in pages.errors() if error["source"] != "network"] == []
+    assert [error for error in pages.errors() if error["source"] in ("javascript", "console-api")] == []

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 from collections.abc import Iterator
 from contextlib import closing
 
@@ -10,6 +12,7 @@ import pytest
 pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")
 
 from selenium.webdriver.common.keys import Keys
+from waiting import PATIENCE_S
 
 import raftlog
 from raftlog.broker.archiving.cuts.wanted_points import WantedPoints
@@ -20,7 +23,7 @@ from raftlog.testing import LocalCluster
 from raftlog.util.times import parse_time
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 from tests.console.browser.pages import Pages
-from tests.console.console_kit import make_dead_letters
+from tests.console.console_kit import committed, make_dead_letters, process_to_dead_letters, write
 from tests.restoring.local_site import LocalSite, fail_to_save
 
 pytestmark = pytest.mark.slow
@@ -35,6 +38,16 @@ BODIES = """
 const ask = window.fetch;
 window.bodies = [];
 window.fetch = (address, options) => (window.bodies.push([address, options.body]), ask(address, options));
+"""
+HORIZONTAL_OVERFLOW_OF_DIALOG = HORIZONTAL_OVERFLOW.replace("dialog, .table, nav", "dialog, dialog div")
+LOSE_ONE_RESPONSE = """
+const ask = window.fetch;
+window.fetch = async (address, options) => {
+  const response = await ask(address, options);
+  if (!address.startsWith("/api/do/")) return response;
+  window.fetch = ask;
+  throw new TypeError("Failed to fetch");
+};
 """
 SUBMITS = 'window.submits = 0; addEventListener("submit", () => (window.submits += 1));'
 
@@ -153,6 +166,8 @@ def test_a_record_is_sent_resent_and_edited(cluster: LocalCluster, pages: Pages,
     pages.wait_for("raftlog consume --json notes -p 0:0 | ", "dialog")
     pages.type(Keys.ENTER, Keys.ENTER)  # the second Enter must not send a second copy
     pages.wait_for("at offset 1", "#told")
+    pages.wait_for("2 records", ".found")
+    pages.find(".record").click()
     pages.type(Keys.ESCAPE)
     pages.press("Edit a copy…")
     pages.type(Keys.END, "!")
@@ -163,6 +178,107 @@ def test_a_record_is_sent_resent_and_edited(cluster: LocalCluster, pages: Pages,
         found = list(consumer.records(until="end"))
     assert [each.value.replace(b"!", b"") for each in found] == [b"one\ntwo"] * 3
     assert {(each.key, each.headers) for each in found} == {(b"\x00\xff", (("h", b"\r"),))}
+
+
+def test_an_edited_copy_keeps_everything_else(cluster: LocalCluster, pages: Pages, console: Console) -> None:
+    headers = (("null", None), ("a=b", b""), ("[", b"\xff"))
+    cluster.log.create_topic("copied", partitions=8)
+    with cluster.log.producer() as producer:
+        producer.send("copied", b"x" * 70_000, None, headers, 5, 1_700_000_000_000)
+    pages.open(console, "/records?topic=copied", "1 record")
+    pages.find(".record").click()
+    pages.find("button", "Edit a copy…").click()
+    pages.wait_for("partition 5, with the original's timestamp", "dialog")
+    pages.find("dialog [name=value]").send_keys(Keys.CONTROL, "a", Keys.NULL, Keys.BACKSPACE)
+    pages.wait_for("The value is empty", "dialog")
+    pages.find("dialog button.main").click()
+    pages.wait_for("2 records", ".found")
+    with cluster.log.consumer("copied") as consumer:
+        _, copy = consumer.records(until="end")
+    assert (copy.value, copy.key, copy.headers) == (b"", None, headers)
+    assert (copy.partition, copy.timestamp_ms) == (5, 1_700_000_000_000)
+
+
+def test_a_lost_response_does_not_lead_to_a_second_record(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    cluster.log.create_topic("lost")
+    pages.open(console, "/topics/lost", "Settings")
+    pages.driver.execute_script(LOSE_ONE_RESPONSE)
+    pages.press("Send a record…")
+    pages.wait_for("raftlog produce", "dialog")
+    pages.find("dialog button.main").click()
+    pages.wait_for("This may have been done", "dialog")
+    pages.find("dialog button.main").click()
+    pages.wait_for("at offset 0", "#told")
+    assert cluster.log.describe_topic("lost").partitions[0].records == 1
+
+
+def test_a_reset_waits_for_the_members_and_shows_its_progress(pages: Pages, tmp_path, monkeypatch) -> None:
+    may_save, save = threading.Event(), WantedPoints.save
+
+    async def save_later(*arguments):
+        await asyncio.to_thread(may_save.wait, PATIENCE_S)
+        await save(*arguments)
+
+    monkeypatch.setattr(WantedPoints, "save", save_later)
+    with closing(LocalSite(tmp_path)) as site, raftlog.console(site.log, write=True) as console:
+        site.log.create_topic("read")
+        write(site.log, "read", 200)
+        site.log.commit_offsets("busy", {("read", 0): 0})
+        with site.log.consumer("read", group="busy", auto_commit=False) as consumer, pages.as_phone():
+            consumer.poll(timeout=PATIENCE_S)
+            pages.open(console, "/group?name=busy", "Partitions")
+            pages.find("button:enabled", "Reset offsets…").click()
+            pages.wait_for("1 active member", "dialog")
+            assert pages.find("dialog [name=time]").size["width"] > 260, "the seconds need this width"
+            pages.find("dialog option[value=latest]").click()
+            pages.wait_for("skips 200", "dialog table")
+            assert pages.driver.execute_script(HORIZONTAL_OVERFLOW_OF_DIALOG) <= 0
+            assert not pages.find("dialog button.danger").is_enabled()
+        pages.find("dialog button.danger:enabled").click()
+        pages.wait_for("a restore point is taken first", "dialog")
+        may_save.set()
+        pages.wait_for("were reset", "#told")
+        assert committed(site.log, "busy") == [200]
+        pages.driver.get("about:blank")
+
+
+def test_a_processors_dead_letters_are_found_even_after_a_typo(
+    cluster: LocalCluster, pages: Pages, console: Console
+) -> None:
+    cluster.log.create_topic("clicks")
+    process_to_dead_letters(cluster.log, "clicks", "enrich", [b"a", b"b"])
+    pages.open(console, "/group?name=enrich", "Neither retried nor removed")
+    pages.find("a[href^='/dead-letters']").click()
+    pages.wait_for("no such codec", "tbody")
+    pages.find(".source input").send_keys("x", Keys.ENTER)
+    for _ in ("typed", "reloaded"):
+        pages.wait_for("clicks.deadx", "main .failure")
+        assert not pages.texts("tbody tr")
+        pages.driver.refresh()
+    pages.find(".source input").send_keys(Keys.BACKSPACE, Keys.ENTER)
+    pages.find("main button", "0:0")
+    pages.find("tbody button", "Remove…").click()
+    pages.wait_for("removes 1 dead letter of group enrich", "dialog")
+    pages.find("dialog button.danger").click()
+    pages.until(lambda: len(pages.texts("tbody tr")) == 1)
+    assert all("source=clicks.deadx" in each["message"] for each in pages.errors())
+
+
+def test_a_users_link_lists_only_that_users_permissions(pages: Pages) -> None:
+    with (
+        LocalCluster(users=dict.fromkeys(("ann", "ann ", "joanna"), "x")) as cluster,
+        raftlog.console(cluster.log) as console,
+    ):
+        for user in ("ann", "joanna"):
+            cluster.log.allow(user, "read", "topic", "planning")
+        pages.open(console, "/access", "joanna")
+        assert pages.texts("tbody strong") == ["ann", "“ann ”", "joanna"]
+        pages.find("tbody a").click()
+        pages.wait_for("planning", "tbody")
+        assert pages.texts("tbody td:first-child > strong") == ["ann"]
+        pages.driver.get("about:blank")
 
 
 def test_dead_letters_are_read_revived_and_removed(

@@ -471,7 +471,7 @@ def test_a_search_that_is_refused_has_no_result(
 def test_the_preview_of_a_reset_counts_records(cluster: LocalCluster, pages: Pages, console: Console) -> None:
     cluster.log.commit_offsets("reader", {("orders", 0): 3, ("orders", 1): 0, ("orders", 2): 0})
     pages.open(console, "/group?name=reader", "Partitions")
-    pages.find("button", "Reset offsets").click()
+    pages.find("button:enabled", "Reset offsets").click()
     pages.find("dialog option[value=earliest]").click()
     pages.wait_for("The group reads 3 records again.", "dialog")
     assert "repeats 3" in pages.text("dialog table")
