@@ -250,6 +250,8 @@ class AbortTransactionRequest(Request[Empty], frozen=True):
     partition: int
     transactional_id: str
     hanging: HangingTransaction | None = None
+    expected: tuple[int, int] | None = None
+    """If this is set, the request is rejected unless a transaction of this (producer id, epoch) is open."""
 
     api = 65
     response = Empty

@@ -101,8 +101,11 @@ def test_newer_dead_letters_are_not_removed(cluster, name, confirm) -> None:
     assert [letter.task[:4] for letter in log.dead_letters(name)] == ["0-2-"]
 
 
-@pytest.mark.slow
-def test_the_next_transaction_is_not_aborted(cluster, name, confirm) -> None:
+@pytest.mark.slow_cases("False")
+@pytest.mark.parametrize("is_last_moment", [False, True])
+def test_the_next_transaction_is_not_aborted(cluster, name, confirm, monkeypatch, is_last_moment) -> None:
+    if is_last_moment:  # only the coordinator can notice it
+        monkeypatch.setattr(preview, "check_unchanged", lambda *_: None)
     with cluster.log.producer(transactional_id=name) as producer:
         transactions = [producer.transaction().begin()]
         transactions[0].send(name, b"first").result(PATIENCE_S)
@@ -112,5 +115,6 @@ def test_the_next_transaction_is_not_aborted(cluster, name, confirm) -> None:
             transactions.append(producer.transaction().begin())
             transactions[1].send(name, b"second").result(PATIENCE_S)
 
-        assert is_rejected(confirm(f"transactions abort {name}", begin_the_next))
+        result = confirm(f"transactions abort {name}", begin_the_next)
+        assert "no other one was aborted" in result.stderr if is_last_moment else is_rejected(result)
         transactions[1].commit()

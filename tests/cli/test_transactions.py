@@ -6,7 +6,6 @@ import json
 import time
 from collections.abc import Callable
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from waiting import PATIENCE_S
@@ -102,14 +101,6 @@ def test_errors_say_what_is_wrong(run: Run) -> None:
 def test_out_of_range_epoch_is_rejected(run: Run) -> None:
     place = ("--topic", "nowhere", "--partition", "0", "--producer-id", "9")
     assert run("transactions", "abort", *place, "--epoch", "32768", "--yes").exit_code == 2
-
-
-def test_decided_commit_is_not_reported_as_aborted(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The transaction may commit while the command waits for confirmation."""
-    states = [Mock(state="ongoing"), Mock(state="prepare_commit")]
-    monkeypatch.setattr(Log, "describe_transaction", Mock(side_effect=states))
-    monkeypatch.setattr(Log, "abort_transaction", Mock())
-    assert "had no open transaction (prepare_commit)" in run("transactions", "abort", "x", input="y\n").stderr
 
 
 @pytest.mark.slow

@@ -48,5 +48,9 @@ class AbortTransaction(Action, frozen=True):
             ]
             command = site.shell.command("raftlog transactions abort", [], options)
 
-        done = "The transaction was aborted." if preview.is_open else f"The epoch of {self.id} was ended."
+        done = (
+            "The transaction was aborted."
+            if preview.is_open
+            else f"{self.id} had no open transaction, and was fenced."
+        )
         return Plan.of(preview, command, lambda _: done, destroys=preview.is_open)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raftlog.client.admin.methods import OfCluster
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
 from raftlog.client.admin.previews.preview import Preview, Tolerant
 from raftlog.client.admin.transactions import TransactionMethods
 from raftlog.errors import InvalidTransaction
@@ -32,6 +32,7 @@ class TransactionPreviews(TransactionMethods, OfCluster):
         """Preview :meth:`abort_transaction`."""
         found = await self.describe_transaction(transactional_id)
         is_open = found.state in ("ongoing", "prepare_abort")
+        expected = (found.producer_id, found.epoch) if found.state == "ongoing" else None
         # Some Kafka clients keep their epoch from one transaction to the next, so compare the start too.
         start = Tolerant(found.start_ms, lambda start_ms: abs(start_ms - found.start_ms) < _START_JITTER_MS)
 
@@ -43,7 +44,7 @@ class TransactionPreviews(TransactionMethods, OfCluster):
         )
         return AbortPreview(
             basis={"the transaction": (found.producer_id, found.epoch, is_open), "its start": start},
-            apply=lambda _: self.abort_transaction(transactional_id),
+            apply=lambda _: self._abort(transactional_id, expected, CALL_TIMEOUT_S),
             says=f"{_HIDDEN} Its producer will get a TransactionAborted error." if is_open else "",
             warnings=[] if is_open else [only_fences],
             is_open=is_open,
