@@ -73,7 +73,7 @@ def test_invalid_partition_is_shown_in_the_error(world: SimWorld, wrong: Any) ->
         ({"partition": "0"}, UnknownPartition, "no partition '0'"),
         ({"partition": [0]}, UnknownPartition, r"no partition \[0\]"),
         ({"value": 7}, InvalidRecord, "got int .*a serializer"),
-        ({"key": 0.5}, InvalidRecord, "key must be bytes, a string or an integer, got float"),
+        ({"key": 0.5}, InvalidRecord, "key must be bytes, a string, an integer or a UUID, got float"),
         ({"timestamp_ms": 1.5}, InvalidRecord, "integer of milliseconds, got 1.5"),
         ({"headers": {"h": 1}}, InvalidRecord, "header value must be bytes, a string or None, not int"),
         ({"headers": ("id", "42")}, InvalidRecord, "pairs"),

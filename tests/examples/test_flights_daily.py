@@ -28,6 +28,6 @@ def test_the_totals_equal_those_of_duckdb(monkeypatch):
     database = duckdb.connect()
     database.register("flights", names["flights"])
     for totals, late in ((names["first"], "> 0"), (names["second"], ">= 15")):
-        rows = totals[["key", "start", "flights", "late"]].itertuples(index=False)
+        rows = totals[["_key", "start", "flights", "late"]].itertuples(index=False)
         found = sorted((key.decode(), *rest) for key, *rest in rows)
         assert found == sorted(database.execute(SQL.format(late)).fetchall())

@@ -38,7 +38,7 @@ class Driver(ProcessDriver):
 
     @property
     def entries(self) -> int:
-        return len(self._part.store.entries)
+        return len(self._last_stage.part.store.entries)
 
 
 def shown(records: list[Record]) -> list[tuple[str, int]]:

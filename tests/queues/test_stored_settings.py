@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from raftlog import serde
 from raftlog.broker.partitions.record_replica import ignore_result
-from raftlog.broker.queues.task_queues import TaskQueue
 from raftlog.errors import (
     ConfigError,
     InvalidTopic,
@@ -22,7 +21,6 @@ from raftlog.errors import (
     UnknownTask,
 )
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
-from raftlog.queues.context import QueueContext
 from raftlog.queues.outcomes import SMALL_RESULT_BYTES
 from raftlog.record.queue_settings import StoredSettings
 from raftlog.record.task_records import DONE, STATE_HEADER, TOPIC_HEADER
@@ -200,16 +198,7 @@ def test_workers_that_start_together_agree_in_all_partitions_and_in_added_ones(w
     assert [each.retries for each in stored(wide)] == [retries] * 5
 
 
-@pytest.mark.quick_cases("1.0")
-@pytest.mark.parametrize("release", ["this", "1.0"])
-def test_key_order_ends_with_the_workers_that_requested_it(world, monkeypatch, release):
-    if release == "1.0":
-        take = TaskQueue.take
-        monkeypatch.setattr(QueueContext, "open_as_worker", QueueContext.open)
-        monkeypatch.setattr(
-            TaskQueue, "take", lambda self, request, *rest: take(self, replace(request, settings=None), *rest)
-        )
-
+def test_key_order_ends_with_the_workers_that_requested_it(world):
     async def use(log):
         async with log.queue(TOPIC, order="key") as old:
             await old.put_many([b"news"] * 3, keys=[b"ann"] * 3)

@@ -26,7 +26,7 @@ def late_in(function, lateness_ms, times, **settings):
     for each in times:
         for topic in settings.get("source", ["in"]):
             driver.send(b"{}", b"k", topic=topic, timestamp_ms=each)
-    return driver._part.saved.late or None
+    return driver._last_stage.part.saved.late or None
 
 
 @pytest.mark.parametrize(

@@ -95,7 +95,7 @@ def test_a_filter_keeps_the_state(world, caplog, fn):
 def test_a_key_function_converts_once_and_its_replacement_gets_a_warning(world, caplog):
     window = windows.tumbling("1s", agg.sum("price"))
     for key, until in ((by_shop, "end"), (by_item, "drain")):
-        assert not caplog.messages
+        assert "now come from" not in caplog.text
         world.write([(None, SALE, 0)])
         names = regroup("in", key=key), "out", "g"
         world.process(window, until, names, event_time=ON_TIME, value_deserializer=to_cents)

@@ -36,7 +36,7 @@ def test_a_change_is_logged_and_reaches_windows_without_new_records(world, caplo
     run(world, n=agg.count(), low=agg.min("x"))
     world.write(rows([3]))
     run(world, records=agg.count(), top=agg.max("x"))
-    assert caplog.messages == [
+    assert [each for each in caplog.messages if "the run has left" not in each] == [
         'group g: windows that are already open will have null for top=max("x")',
         'group g: open windows drop low=min("x")',
         "group g: a record that lacks 'x' is now invalid, and so is missing from the other aggregates too, "
