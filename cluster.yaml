@@ -9,7 +9,7 @@
 #
 # From then on, systemd restarts Ray after a crash, a reboot or a power cut. While the head is down, running brokers keep serving,
 # but no other broker can start. If the head is gone for good, edit head_ip and run `ray up`. To add a machine, list it and run
-# `ray up`. docs/operate/ray-up.md has these steps, and says how to upgrade, and how to stop, which `ray down` does not do.
+# `ray up`. docs/operate/machines.md has these steps, and says how to upgrade, and how to stop, which `ray down` does not do.
 #
 # Each machine needs rsync, the same minor version of Python (3.14 or newer, with venv), a package index, sudo without a
 # password, and all TCP ports open to the others. Your computer needs rsync and `pip install 'ray[default]==2.61.0'`.

@@ -31,7 +31,7 @@ plugins:
       separator: '[\s\-,:;!?=\[\]()"`/]+|\.(?!\d)'
       fields: {title: {boost: 15}}
       pipeline: [stemmer, stopWordFilter, trimmer]
-  # The pages docs/reference/api-*.md list the names to describe. tools/reference/docstrings.py converts their docstrings.
+  # tools/reference/api.py lists the names to describe, and tools/reference/docstrings.py converts their docstrings.
   - mkdocstrings:
       enable_inventory: false
       handlers:
@@ -62,12 +62,11 @@ markdown_extensions:
 nav:
   - Overview: README.md
   - Contents: docs/README.md
-  - Get started:
+  - Start:
       - docs/start/install.md
       - docs/start/tutorial.md
       - docs/start/how-it-works.md
-      - docs/start/guarantees.md
-      - docs/start/tools.md
+      - docs/start/speed-and-limits.md
       - Examples: examples/README.md
   - Use the log:
       - docs/use/records.md
@@ -75,80 +74,48 @@ nav:
       - docs/use/transactions.md
       - docs/use/retention.md
       - docs/use/queues.md
-      - docs/use/runs.md
-      - docs/use/ray-data.md
-      - docs/use/tables.md
       - docs/use/serve.md
-      - docs/use/recipes.md
   - Process streams:
       - docs/process/basics.md
       - docs/process/failures.md
       - docs/process/state.md
       - docs/process/windows.md
       - docs/process/joins.md
+      - docs/process/ray-data.md
+      - docs/process/tables.md
       - docs/process/deployments.md
-  - Coming from Kafka:
-      - docs/kafka/mirror.md
+  - Develop:
+      - docs/develop/workflow.md
+      - docs/develop/stuck.md
+  - Kafka:
       - docs/kafka/clients.md
       - docs/kafka/migrate.md
+      - docs/kafka/mirror.md
   - Operate:
       - docs/operate/machines.md
-      - docs/operate/ray-up.md
       - docs/operate/kubernetes.md
-      - docs/operate/kubernetes-platform.md
-      - docs/operate/sizing.md
       - docs/operate/scale.md
-      - docs/operate/upgrade.md
-      - docs/operate/archive.md
-      - docs/operate/restore.md
       - docs/operate/monitor.md
       - docs/operate/security.md
-      - docs/operate/acls.md
-      - docs/operate/cluster-failures.md
-      - docs/operate/disasters.md
-      - docs/operate/troubleshooting.md
+      - docs/operate/archive.md
+      - docs/operate/upgrade.md
+      - docs/operate/repair.md
+  - API:
+      - docs/reference/api.md
+      - docs/reference/api-functions.md
+      - docs/reference/api-log.md
+      - docs/reference/api-classes.md
+      - docs/reference/api-modules.md
+      - docs/reference/api-results.md
   - Reference:
-      - docs/reference/performance.md
-      - docs/reference/tested.md
-      - Exact rules:
-          - docs/reference/client-rules.md
-          - docs/reference/group-rules.md
-          - docs/reference/transaction-rules.md
-          - docs/reference/queue-rules.md
-          - docs/reference/dataset-rules.md
-          - docs/reference/formats.md
-          - docs/reference/workers.md
-          - docs/reference/batches.md
-          - docs/reference/state-rules.md
-          - docs/reference/event-time-rules.md
-          - docs/reference/stages.md
-          - docs/reference/deploys.md
-          - docs/reference/table-writes.md
-          - docs/reference/cluster-rules.md
-      - docs/reference/glossary.md
-      - API:
-          - docs/reference/api.md
-          - docs/reference/api-cluster.md
-          - docs/reference/api-records.md
-          - docs/reference/api-processing.md
-          - docs/reference/api-state.md
-          - docs/reference/api-queues.md
-          - docs/reference/api-data.md
-          - docs/reference/api-admin.md
-          - docs/reference/api-backups.md
-          - docs/reference/api-aio.md
-          - docs/reference/api-serve.md
-          - docs/reference/api-testing.md
-          - docs/reference/api-types.md
-          - docs/reference/errors.md
-      - Commands and settings:
-          - docs/reference/commands.md
-          - docs/reference/settings.md
-          - docs/reference/environment.md
-          - docs/reference/limits.md
-          - docs/reference/metrics.md
-          - docs/reference/permissions.md
-          - docs/reference/kafka.md
+      - docs/reference/errors.md
+      - docs/reference/commands.md
+      - docs/reference/settings.md
+      - docs/reference/environment.md
+      - docs/reference/limits.md
+      - docs/reference/metrics.md
+      - docs/reference/permissions.md
+      - docs/reference/kafka.md
   - Changelog: CHANGELOG.md
   - For contributors:
       - CONTRIBUTING.md

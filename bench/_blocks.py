@@ -221,7 +221,7 @@ def latency(figures: Figures) -> str:
     """Show the latency of single records on every system."""
     unsynced = [name for name in LATENCY_ROWS if name.endswith("-unsynced")]
     synced = [name for name in LATENCY_ROWS if name not in unsynced]
-    chart = "![Bar chart of the median times until a record is acknowledged](../performance/latency.png)"
+    chart = "![Bar chart of the median times until a record is acknowledged](charts/latency.png)"
     return "\n\n".join(
         [latency_table(figures, "synced", synced), latency_table(figures, "not synced", unsynced), chart]
     )
@@ -311,9 +311,7 @@ def clients(figures: Figures) -> str:
         lingering = times.get(f"{name}, default linger")
         cells = mid(times[name][0], 2), mid(times[name][1], 2), ratio_with_range(*times[name])
         rows.append([title, *cells, "" if lingering is None else ratio_with_range(*lingering)])
-    return table(
-        ["µs for each record", "raftlog", "confluent-kafka", "ratio", "with the default linger"], rows
-    )
+    return table(["µs for each record", "raftlog", "confluent-kafka", "ratio", "with a linger of 5 ms"], rows)
 
 
 def load_cells(load: Figures, ours: str, theirs: str) -> list[str]:
@@ -348,7 +346,7 @@ def kafka(figures: Figures) -> str:
                 ],
                 rows,
             ),
-            "![Bar chart of the throughput when both systems sync](../performance/kafka.png)",
+            "![Bar chart of the throughput when both systems sync](charts/kafka.png)",
             f"With TLS between the client and the brokers, raftlog reaches {tls:.0%} of its synced rate "
             "for values of 1 KB.",
         ]

@@ -1,4 +1,4 @@
-"""Draws the two bar charts of docs/reference/performance.md. Bars are medians, and lines span all rounds."""
+"""Draws the two bar charts of bench/RESULTS.md. Bars are medians, and lines span all rounds."""
 
 from __future__ import annotations
 

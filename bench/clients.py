@@ -32,7 +32,7 @@ PARTITIONS: Final = 6
 CALL_RECORDS: Final = 10_000
 FULL_LINGER_MS: Final = 2000
 """With this linger time, batches are always full. With the default, their size depends on the machine."""
-DEFAULT_LINGER_MS: Final = 5
+SHORT_LINGER_MS: Final = 5  # librdkafka's default
 LARGE_BYTES: Final = 1_000_000
 RECORDS_PER_LARGE: Final = 2_000
 """A round has one large record for this many small ones."""
@@ -157,7 +157,7 @@ def measure(log: raftlog.Log, count: int, rounds: int) -> dict[str, Any]:
         rows[name] = alternate(name, runs, rounds)
 
     writes = [(name, load, FULL_LINGER_MS) for name, load in sent.items()]
-    writes += [(f"{name}, default linger", load, DEFAULT_LINGER_MS) for name, load in sent.items()]
+    writes += [(f"{name}, default linger", load, SHORT_LINGER_MS) for name, load in sent.items()]
     for name, load, linger_ms in [*writes, ("batch", sent["keys"], FULL_LINGER_MS)]:
         with scratch_topic(contender, PARTITIONS) as topic:
             compare(name, send, produce, topic, load, linger_ms, in_bulk=name == "batch")

@@ -16,9 +16,9 @@ from _charts import CHARTS
 from _conditions import ROOT
 
 RESULTS: Final = "bench/results"
-MANUAL: Final = "docs/reference/performance.md"
-PAGES: Final = ("README.md", MANUAL, "docs/operate/sizing.md")
-IMAGES: Final = "docs/performance"
+MANUAL: Final = "bench/RESULTS.md"
+PAGES: Final = ("README.md", "docs/start/speed-and-limits.md", MANUAL, "bench/SIZING.md")
+IMAGES: Final = "bench/charts"
 MARKED: Final = re.compile(r"<!-- bench:(\S+) -->\n.*?<!-- /bench -->", re.DOTALL)
 
 

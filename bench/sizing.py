@@ -1,8 +1,8 @@
 """Measures the memory and processor time of brokers on Ray, at rest and under steady loads.
 
 A producer with default settings writes keyed JSON orders to six partitions at a fixed rate, and one consumer
-reads along. The producer hands over the records that are due every 5 ms, which is its default linger time, so
-that the brokers receive batches like those of a program that calls ``send``.
+reads along. The producer hands over the records that are due every 5 ms, so that the brokers receive
+batches like those of a program that calls ``send``.
 """
 
 from __future__ import annotations

@@ -25,9 +25,9 @@
 # WARNING: After the first `ray up`, keep this file and the key, and do not change `auth` or any `node_config`. Ray reuses
 # an instance only while these are exactly the same. After a change of ImageId, InstanceType, VolumeSize or the key, it
 # creates new instances with EMPTY disks, and your data stays on the old volumes. "Change an instance or its disk on AWS"
-# in docs/operate/ray-up.md says what to do instead.
+# in docs/operate/machines.md says what to do instead.
 #
-# This file has never run on AWS; docs/reference/tested.md says what has been tested.
+# This file has never run on AWS; tests/COVERAGE.md says what has been tested.
 #
 # Ray's security group opens all ports among its own instances, and only ssh to others: for clients elsewhere in the VPC,
 # add a rule for port 9092 (Kafka clients) or 9090 (raftlog's own client).

@@ -114,6 +114,25 @@ def check_serde(serde: serdes.Serde[Any]) -> serdes.Serde[Any]:
 class EventTime:
     """Makes timers and windows follow the timestamps of the records instead of the clock.
 
+    **Times.** A record is invalid if its time is negative, has no zone, looks like seconds or microseconds,
+    or is more than a minute ahead of the worker's clock. An *outlier* is more than a minute ahead of the
+    records before it and of the next three. It is counted, but does not advance the watermark. In a backlog,
+    records from a clock that was steadily fast can still make others late, so raise ``lateness`` for those.
+
+    **Late records.** A record is late for tumbling and hopping windows if all its windows have closed, for
+    sessions if it touches no open one and its own would have closed, for a join if it is behind both
+    watermarks, and for your own function if it is behind its partition's watermark. Its copy has the headers
+    ``late.topic``, ``late.partition``, ``late.offset`` and ``late.watermark``. Which records are late can
+    depend on timing in a join and after a ``regroup``, but only among those that exceed the lateness.
+
+    **Drains.** For your own function, the watermark advances as usual during a drain. If it has ``on_timer``,
+    a late record stops the drain with StateMismatch. A timer that is set during the drain fires only if it is
+    not later than the newest record, so finish a key when ``state.watermark_ms`` is ``2**62``.
+
+    **Compared with Flink.** Windows and joins follow the rules of Flink 2.3, except that each partition has
+    its own watermark, that watermark is 1 ms higher and ignores outliers, a late record is never joined, and
+    a table's deletion is freed after a day of event time.
+
     Stages that you build by hand, with ``forward=True`` and ``lateness="upstream"``, follow the same rules as
     those of :func:`raftlog.regroup`, but you manage the topic between them. Its watermarks are empty records
     with the header ``raftlog.watermark``, which other consumers receive too. A second stage that forwards to

@@ -113,7 +113,7 @@ def test_dead_letters(log):
 def test_a_chain_puts_its_group_and_finishes_its_task(log):
     with log.queue("videos") as videos:
         task_id = videos.put(b"cat")
-        run_python("chain", log, videos=videos)
+        manual.recipe("combined_tasks")["run_chain"](log, videos)
         assert read(log, "thumbnails") == [b"cat.small", b"cat.large"]
         assert videos.result(task_id, timeout=60) is None
 
@@ -129,8 +129,7 @@ def test_describe_shows_the_stored_settings(log):
 def test_the_gunicorn_recipe_puts_a_task(log, monkeypatch):
     log.create_topic("mails")
     monkeypatch.setattr(raftlog, "connect", lambda: log)
-    names = {"raftlog": raftlog}
-    exec(manual.example("gunicorn"), names)
+    names = manual.recipe("gunicorn_queue")
     (task_id,) = names["application"]({"QUERY_STRING": "ann"}, lambda *_: None)
     assert log.describe_task("mails", task_id.decode()).value == b"ann"
 
@@ -147,8 +146,7 @@ def test_the_fastapi_recipe_works_on_its_tasks(log, monkeypatch):
 
     log.create_topic("mails")
     monkeypatch.setattr(aio, "connect", connect)
-    names = {}
-    exec(manual.example("fastapi"), names)
+    names = manual.recipe("fastapi_queue")
     assert asyncio.run(serve(names["app"])) is None
     assert log.describe_queue("mails").size == 0
 
@@ -156,12 +154,13 @@ def test_the_fastapi_recipe_works_on_its_tasks(log, monkeypatch):
 @pytest.mark.quick_cases("False")
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_chord_is_done_once_however_often_its_program_runs(log, fails):
+    run_chord = manual.recipe("combined_tasks")["run_chord"]
     with ThreadPoolExecutor(1) as pool, log.queue("videos") as queue:
-        first = pool.submit(run_python, "album_chord", log)
+        first = pool.submit(run_chord, log)
         for _ in range(2):
             (task,) = queue.take(timeout=60)
             task.fail("no disk") if fails else task.done(task.value.upper())
         assert isinstance(first.exception(60), TaskFailed if fails else type(None))
-        assert isinstance(pool.submit(run_python, "album_chord", log).exception(60), type(first.exception()))
+        assert isinstance(pool.submit(run_chord, log).exception(60), type(first.exception()))
     assert read(log, "videos") == [b"cat.mp4", b"dog.mp4"]
     assert read(log, "albums") == ([] if fails else [b"CAT.MP4,DOG.MP4"])

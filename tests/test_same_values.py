@@ -272,4 +272,4 @@ def test_the_manuals_table_shows_what_is_written():
         lines.append(f"| {name} | {sent} | {'the same' if cell == sent else cell} |")
     assert json.loads(encode_value([UUID(int=1)])) == [str(UUID(int=1))]
     table = "\n".join(lines)
-    assert table in (Path(__file__).parents[1] / "docs/reference/client-rules.md").read_text(), table
+    assert table in (Path(__file__).parents[1] / "docs/use/records.md").read_text(), table

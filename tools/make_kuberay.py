@@ -53,7 +53,7 @@ _RAYCLUSTER: Final = """\
 #     sed 's|{image}|YOUR_IMAGE|' deploy/kuberay/raycluster.yaml | kubectl apply -f -
 #     kubectl wait job -l app=raftlog-setup --for=condition=Complete --timeout=30m
 #
-# The same commands install the cluster and upgrade it. docs/operate/kubernetes-platform.md has the steps for
+# The same commands install the cluster and upgrade it. deploy/helm/README.md has the steps for
 # a new major version, and says how to generate a manifest with other options.
 """
 _ROCKSDB: Final = """\

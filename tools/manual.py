@@ -5,11 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[1]
 DOCS: Final = ROOT / "docs"
 REFERENCE: Final = DOCS / "reference"
+RECIPES: Final = ROOT / "examples" / "recipes"
 CONTRIBUTING: Final = DOCS / "contributing"
 
 GENERATED_NOTE: Final = "<!-- Do not edit: `python -m tools.reference` writes this page from the source. -->"
@@ -94,6 +95,16 @@ def parts(text: str) -> Iterator[Block | str]:
             code = re.sub(rf"(?m)^{found['indent']}", "", found["text"])
             yield Block(found["language"], code, tuple(marks))
             marks = []
+
+
+def recipe(name: str) -> dict[str, Any]:
+    """Run a file in examples/recipes without its main program, and return its names.
+
+    Ray pickles its functions and classes by value, because no module has their name.
+    """
+    names: dict[str, Any] = {"__name__": "recipe"}
+    exec(read(RECIPES / f"{name}.py"), names)
+    return names
 
 
 def example(name: str) -> str:

@@ -21,6 +21,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import raftlog
 from tools import manual
+from tools.reference import api
 
 _PICTURES: Final = (".png", ".webp", ".svg")
 _SEARCH_WEIGHT: Final = 0.6
@@ -38,7 +39,7 @@ def on_config(config: MkDocsConfig) -> None:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Return the files of the site: the theme's files, all pages, and every file that they link to."""
+    """Return the files of the site: the theme's, all pages, every file that they link to, and the API's."""
     found = {each.src_uri: each for each in files if each.src_dir != config.docs_dir}
     for name in map(str, [*config.extra_css, *config.extra_javascript]):
         if not name.startswith("assets/"):  # mkdocstrings adds a style sheet there, and writes it itself.
@@ -56,7 +57,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             waiting += [posixpath.normpath(posixpath.join(posixpath.dirname(name), each)) for each in targets]
         elif not name.endswith(_PICTURES):
             found[name].dest_uri += ".txt"  # so that browsers display the file instead of downloading it
-    return Files(found.values())
+    generated = [File.generated(config, name, content=text) for name, text in api.pages().items()]
+    return Files([*found.values(), *generated])
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:

@@ -14,7 +14,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No broker of cluster {{ $labels.cluster }} reports"
-          runbook: docs/operate/cluster-failures.md#the-whole-cluster-is-down-or-lost-power
+          runbook: docs/operate/repair.md#the-whole-cluster-is-down
           description: >-
             All brokers are down, or Prometheus does not get their metrics. Run
             `raftlog health --cluster '{{ or $labels.cluster "NAME" }}'`. If nobody answers, bring back Ray and its
@@ -29,7 +29,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A partition of cluster {{ $labels.cluster }} has no leader"
-          runbook: docs/operate/cluster-failures.md#a-partition-has-no-leader
+          runbook: docs/operate/repair.md#a-partition-has-no-leader
           description: >-
             It can be neither written nor read. Bring back the brokers that hold it:
             `raftlog health --cluster '{{ $labels.cluster }}'` names them.
@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replicas of cluster {{ $labels.cluster }} are behind or missing"
-          runbook: docs/operate/cluster-failures.md#why-does-a-replica-lag
+          runbook: docs/operate/repair.md#why-does-a-replica-lag
           description: >-
             One more loss may stop a partition. `raftlog status --cluster '{{ $labels.cluster }}'` says which replicas
             lag, and why. Add a node if one is gone for good.
@@ -49,7 +49,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "A broker of cluster {{ $labels.cluster }} does not answer"
-          runbook: docs/operate/cluster-failures.md#a-broker-or-node-is-down-or-has-died
+          runbook: docs/operate/repair.md#a-broker-or-node-is-down
           description: >-
             Look at its node, its process (`ray list actors`) and its log file.
       - alert: RaftlogControllerDown
@@ -61,7 +61,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The controller of cluster {{ $labels.cluster }} is down"
-          runbook: docs/operate/cluster-failures.md#rays-head-node-is-down
+          runbook: docs/operate/repair.md#rays-head-node-is-down
           description: >-
             No broker is started and no replica moves; produce and consume continue. Look at Ray's head node and the
             log of the metadata actor; `raftlog start --cluster '{{ $labels.cluster }}'` starts the actor if it is
@@ -74,7 +74,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is full, has failed or hangs"
-          runbook: docs/operate/cluster-failures.md#the-disk-is-full
+          runbook: docs/operate/repair.md#the-disk-is-full
           description: >-
             The broker takes no writes. Make room, or replace the disk.
       - alert: RaftlogDiskFillingUp
@@ -83,7 +83,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} will be full in {{ $value | humanizeDuration }}"
-          runbook: docs/operate/cluster-failures.md#the-disk-is-full
+          runbook: docs/operate/repair.md#the-disk-is-full
           description: >-
             The estimate assumes the rate of the last five minutes. Shorten a retention, delete topics or add a node.
             `raftlog topics list --wide --cluster '{{ $labels.cluster }}'` shows the size of each topic.
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} is nearly full"
-          runbook: docs/operate/cluster-failures.md#the-disk-is-full
+          runbook: docs/operate/repair.md#the-disk-is-full
           description: >-
             Use a larger disk or a shorter retention, or delete topics.
       - alert: RaftlogReplicasOutOfService
@@ -102,7 +102,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Replicas on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} are out of service"
-          runbook: docs/operate/cluster-failures.md#data-is-damaged
+          runbook: docs/operate/repair.md#data-is-damaged
           description: >-
             They are damaged, lost or halted, and not repaired yet. `raftlog status --cluster '{{ $labels.cluster }}'`
             says why. A halted one waits for a newer release.
@@ -115,7 +115,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Damaged data on broker {{ $labels.broker }} of cluster {{ $labels.cluster }} was repaired"
-          runbook: docs/operate/cluster-failures.md#data-is-damaged
+          runbook: docs/operate/repair.md#data-is-damaged
           description: >-
             Check the disk: it will probably happen again.
       - alert: RaftlogSyncsSlow
@@ -124,7 +124,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} syncs slowly"
-          runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
+          runbook: docs/operate/repair.md#writes-are-slow-or-leaders-keep-moving
           description: >-
             Every acknowledgement takes as long. Find what else uses the disk, or use a faster one.
       - alert: RaftlogProduceSlow
@@ -133,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Producers wait for broker {{ $labels.broker }} of cluster {{ $labels.cluster }}"
-          runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
+          runbook: docs/operate/repair.md#writes-are-slow-or-leaders-keep-moving
           description: >-
             The disks of a majority or the network are slow, or a broker is short of CPU: compare with
             RaftlogSyncsSlow and RaftlogEventLoopLate.
@@ -144,7 +144,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The event loop of broker {{ $labels.broker }} of cluster {{ $labels.cluster }} has stalled"
-          runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
+          runbook: docs/operate/repair.md#writes-are-slow-or-leaders-keep-moving
           description: >-
             The broker served nothing for over half a second, which delays writes and can lead to elections.
             Its log has the event loop_stalled. If this recurs, put less on its node, or add brokers.
@@ -154,7 +154,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Leaders of cluster {{ $labels.cluster }} keep moving"
-          runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
+          runbook: docs/operate/repair.md#writes-are-slow-or-leaders-keep-moving
           description: >-
             That is more than a restart explains. Look at the event loops, the syncs, the network between
             nodes, and `leader_lost` in the logs.
@@ -202,7 +202,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} has left records unread for {{ $value | humanizeDuration }}"
-          runbook: docs/process/deployments.md#when-is-a-group-stalled
+          runbook: docs/develop/stuck.md#when-is-a-group-stalled
           description: >-
             Its consumers or workers were killed, have failed or hang.
             `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` says which. Start them again, or delete
@@ -213,7 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The processor of group {{ $labels.group }} is waiting out failures"
-          runbook: docs/process/deployments.md#the-status-of-a-processor
+          runbook: docs/develop/stuck.md#the-status-of-a-processor
           description: >-
             Its function keeps failing. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'` shows the
             last error. Fix the cause, and the processor resumes by itself.
@@ -223,7 +223,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The processor of group {{ $labels.group }} is stuck in a call"
-          runbook: docs/process/deployments.md#the-status-of-a-processor
+          runbook: docs/develop/stuck.md#the-status-of-a-processor
           description: >-
             A call of its function does not return. `raftlog groups describe GROUP --cluster '{{ $labels.cluster }}'`
             names the worker and the record.
@@ -254,7 +254,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Brokers of cluster {{ $labels.cluster }} refuse requests"
-          runbook: docs/operate/cluster-failures.md#writes-are-slow-or-leaders-keep-moving
+          runbook: docs/operate/repair.md#writes-are-slow-or-leaders-keep-moving
           description: >-
             Their buffers are full, and clients try again. Find what is slow: syncs, followers, or too few
             brokers.

@@ -755,7 +755,7 @@ data:
                 sys.exit(
                     f"archive.url is {archive or 'empty'}, but the cluster uses {in_use or 'no archive'}: undo "
                     'the change, or follow "Add, move or remove the archive" in '
-                    "docs/operate/kubernetes-platform.md"
+                    "docs/operate/kubernetes.md"
                 )
             if removed_user in log.describe_security().users:
                 sys.exit(

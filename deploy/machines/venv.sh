@@ -12,7 +12,7 @@ python=$(< "$remembered")
 PATH=:$PATH: && while [[ $PATH == *:"$venv/bin":* ]]; do PATH=${PATH/:"$venv/bin":/:}; done && PATH=${PATH:1:-1}
 wanted=$("$python" -c 'import sys; print(*sys.version_info[:2], sep="."); sys.exit(sys.version_info < (3, 14))') ||
   fail "\`$python\` must be Python 3.14 or newer. Install such a Python, and name it in the setup_commands." \
-    "If the cluster already runs on an older one, follow \"Update Python\" in docs/operate/ray-up.md."
+    "If the cluster already runs on an older one, follow \"Update Python\" in docs/operate/machines.md."
 
 # Ray rejects a machine whose Python has another minor version, so the user has to change that on all machines at once.
 found=$(sed -En 's/^version = ([0-9]+\.[0-9]+).*/\1/p' "$venv/pyvenv.cfg" 2> /dev/null) || true

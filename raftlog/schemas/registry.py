@@ -40,7 +40,19 @@ class Registry:
       allows several types, becomes JSON text. The properties of alternatives are optional columns.
     - With ``message``, the Protobuf values that you write begin with the registry's schema id.
 
-    See docs/reference/formats.md for what the columns keep, and for the values that are rejected.
+    **What a column keeps.** With any schema, a value that is read and written again is equal for the format's
+    own library, or is rejected with an error that names the field. The exceptions are undeclared fields,
+    digits below a microsecond or beyond a double's precision, the branch of an Avro union of numbers, the
+    offset of a JSON ``date-time``, and the difference between a null and an absent property. A read rejects
+    values that its column cannot hold, such as a leap second or a Protobuf extension. raftlog neither
+    encrypts nor decrypts the fields of Confluent's ``ENCRYPT`` rules.
+
+    **Avro.** A union of several types other than numbers is a column of JSON text, which has the key "-type"
+    where the branch would otherwise be ambiguous. A recursive type is supported only within such a union.
+
+    **Protobuf.** An enum is a column of names, and a message that is nested in its own type stays serialized.
+    A value names its message by the position in the ``.proto`` file, so add new messages at the end. Files
+    with ``edition =`` are not supported.
 
     Args:
         url: The registry's URL, such as ``http://user:password@registry:8081``. Separate several URLs with

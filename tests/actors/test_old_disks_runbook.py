@@ -1,4 +1,4 @@
-"""Follows "Get records back from old disks" in docs/operate/disasters.md, without Ray.
+"""Follows "Get records back from old disks" in docs/operate/repair.md, without Ray.
 
 The temporary cluster is a LocalCluster, which moves its archive with the same code as ``raftlog start``.
 tests/ray/test_late_disks.py follows the same steps on Ray.

@@ -75,7 +75,7 @@ def test_a_failing_part_keeps_its_earlier_result_and_the_next_part_runs(
     assert stored["kafka"] == earlier
     assert stored["table"]["figures"] == TABLE
     assert {"date", "versions", "cores", "sync_ms"} <= stored["table"]["conditions"].keys()
-    assert "410,000 keys a second" in (root / "docs/reference/performance.md").read_text()
+    assert "410,000 keys a second" in (root / page.MANUAL).read_text()
 
 
 def test_a_ratio_has_the_range_of_its_rounds():

@@ -23,18 +23,11 @@ WRONG = {
 }
 
 README_PROGRAMS = {
-    "first.py": manual.example("first-program") + manual.example("the-log"),
+    "first.py": manual.example("first-program") + manual.example("futures"),
     "embed.py": manual.example("live-model"),
     "live.py": manual.example("opening"),
     "typo.py": "import raftlog\n\nprint(raftlog.__version__)\nraftlog.strat()\n",
 }
-MODEL_LIBRARY = """
-from typing import Any
-
-class SentenceTransformer:
-    def __init__(self, name: str) -> None: ...
-    def encode(self, texts: list[str]) -> Any: return [[0.0] for _ in texts]
-"""
 
 pytestmark = pytest.mark.slow
 
@@ -92,7 +85,6 @@ def test_the_programs_of_the_readme_pass_with_default_settings(tmp_path: Path, c
     (tmp_path / "packages" / "raftlog").symlink_to(Path(raftlog.__file__).parent)
     user = tmp_path / "user"
     user.mkdir()
-    (user / "sentence_transformers.py").write_text(MODEL_LIBRARY)
     for name, text in README_PROGRAMS.items():
         (user / name).write_text(text)
 

@@ -14,7 +14,7 @@ from raftlog.api import connect
 from tests.data.data_kit import positions
 from tools import manual
 
-PROGRAMS = re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / "use/ray-data.md"), re.S | re.M)
+PROGRAMS = re.findall(r"```python\n(.*?)^```", manual.read(manual.DOCS / "process/ray-data.md"), re.S | re.M)
 
 
 def invoices(log: raftlog.Log) -> list[float]:
@@ -38,28 +38,22 @@ def test_from_nothing_to_a_pipeline(
     monkeypatch.setattr(raftlog, "start", lambda: log)
     monkeypatch.setattr(connect, "connect", lambda *_: log)
     monkeypatch.chdir(tmp_path)
-    begin, read, transform, write, stream, copy, archive, typed = PROGRAMS
+    begin, write, stream, export, typed = PROGRAMS
     scope: dict[str, Any] = {"__name__": "pipeline"}
-    for program in (begin, read, transform, write, write):
+    for program in (begin, write, write):
         exec(program, scope)
-        expected = sorted(number * 1.19 for number in range(1000))
+    expected = sorted(number * 1.19 for number in range(1000))
     assert invoices(log) == expected
     exec(begin, scope)
     exec(stream, scope)
     assert invoices(log) == sorted(expected * 2)
     exec(typed, scope)
-    assert len(content(log, "donations-typed")) == 1000
-    exec(copy, scope)
-    assert content(log, "purchases-copy") == content(log, "purchases")
-    exec(archive, scope)
+    assert len(content(log, "purchases-typed")) == 2000
+    exec(export, scope)
     assert list((tmp_path / "exported").glob("*.parquet"))
     assert sum(positions(log, "export", [("purchases", each) for each in range(6)]).values()) == 2000
     assert scope["raftlog"].read_topic("purchases", group="export").count() == 0
-    # Run the programs a second time on the same cluster.
-    for program in (begin, read, transform, write, stream, copy):
-        exec(program, scope)
-    assert invoices(log) == sorted(expected * 3)
 
 
 def test_every_program_is_one_that_was_run() -> None:
-    assert len(PROGRAMS) == 8
+    assert len(PROGRAMS) == 5

@@ -1,10 +1,9 @@
 """Each alert is caused in a simulated cluster, and has to fire in the expected minute. Prometheus' own
-``promtool`` evaluates the rules. docs/operate/monitor.md has to describe every rule."""
+``promtool`` evaluates the rules."""
 
 from __future__ import annotations
 
 import itertools
-import posixpath
 import re
 import shutil
 import subprocess
@@ -32,9 +31,7 @@ from tests.deploy.alert_kit import SCRAPE_S, ScrapedWorld
 
 ROOT = Path(__file__).parents[2]
 ALERTS = ROOT / "deploy/grafana/alerts.yaml"
-PAGE = (ROOT / "docs/operate/monitor.md").read_text()
 RULES = yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]
-ROWS = re.findall(r"^\| \[`(Raftlog\w+)`\]\((.*?)\) \| .+ \| ([\d.]+) \| (\w+) \|$", PAGE, re.M)
 ARCHIVE = {"archive": "sim://bucket/folder"}
 GENERAL_ALERTS = "RaftlogHealth.*|RaftlogClusterFailing"
 CAUSES = {}
@@ -322,23 +319,6 @@ def break_the_health_check(world):
 
 def test_each_alert_has_a_cause():
     assert {rule["alert"] for rule in RULES} == {each[0] for each in CAUSES.values()}
-
-
-def test_the_manual_has_the_runbook_the_duration_and_the_severity_of_each_alert():
-    """The site's build checks that the runbooks exist."""
-
-    def address(link):
-        return posixpath.normpath(f"docs/operate/{'monitor.md' if link.startswith('#') else ''}{link}")
-
-    shown = {alert: (address(link), float(minutes) * 60, severity) for alert, link, minutes, severity in ROWS}
-    assert shown == {
-        rule["alert"]: (
-            rule["annotations"]["runbook"],
-            parse_seconds(rule["for"]),
-            rule["labels"]["severity"],
-        )
-        for rule in RULES
-    }
 
 
 def parse_seconds(duration):

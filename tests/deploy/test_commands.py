@@ -66,7 +66,9 @@ def test_every_documented_raftlog_command_is_valid(path: Path) -> None:
 
 @pytest.mark.parametrize("path", ["cluster.yaml", "deploy/aws.yaml"])
 def test_the_instructions_create_a_cluster_once_and_afterwards_only_recover_it(path):
-    text = (ROOT / path).read_text() + (ROOT / "docs/operate/ray-up.md").read_text()
+    text = (ROOT / path).read_text() + manual.read(manual.DOCS / "operate/machines.md").partition(
+        "## Use `ray up`"
+    )[2]
     first, *later = [parse(each) for each in commands(text) if each[0] == "start"]
     assert first["new"]
     assert later

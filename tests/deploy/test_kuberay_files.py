@@ -377,7 +377,7 @@ def test_without_redis_only_the_storage_of_the_head_differs():
 
 
 def test_the_replacements_in_the_manual_find_their_text_in_the_manifest():
-    manual = (KUBERAY.parents[1] / "docs/operate/kubernetes-platform.md").read_text()
+    manual = (KUBERAY.parent / "helm/README.md").read_text()
     manifest = (KUBERAY / "raycluster.yaml").read_text()
     image, consent = sorted(set(re.findall(r"\bs\|([^|]+)\|", manual)))
     assert f"image: {image}\n" in manifest

@@ -16,8 +16,16 @@ from raftlog.config import ConsumerConfig, ProducerConfig
 from raftlog.testing.local_cluster import LocalCluster
 from tools import manual
 
-PAGES = ("use/records", "use/groups", "process/basics", "use/transactions", "use/queues", "start/guarantees")
+PAGES = (
+    "use/records",
+    "use/groups",
+    "process/basics",
+    "use/transactions",
+    "use/queues",
+    "start/how-it-works",
+)
 TEXT = "".join(manual.read(manual.DOCS / f"{name}.md") for name in PAGES)
+SINK = manual.recipe("stored_offsets")
 CLASSES = ("retriable", "abortable", "fatal")
 
 
@@ -78,23 +86,12 @@ def test_the_transaction_moves_records_and_positions(log: raftlog.Log) -> None:
 @pytest.mark.slow
 def test_sink_that_stores_its_offset_gets_each_record_once(log: raftlog.Log) -> None:
     database = sqlite3.connect(":memory:")
-    database.execute("create table bills (key, value)")
-    database.execute("create table positions (topic, partition, next, primary key (topic, partition))")
-    # The group commits nothing, so the second run resumes from the offsets in the database.
+    # The second run resumes from the offsets in the database.
     for _ in range(2):
-        exec(manual.example("stored_offsets"), {"log": log, "database": database})
+        SINK["copy_payments"](log, database)
         bills = database.execute("select value from bills").fetchall()
         assert sorted(bills) == [(b"order %d" % n,) for n in range(10)]
     database.close()
-
-
-def run_sink(log: raftlog.Log, database: sqlite3.Connection) -> dict:
-    database.execute("create table if not exists bills (key, value)")
-    database.execute(
-        "create table if not exists positions (topic, partition, next, primary key (topic, partition))"
-    )
-    exec(manual.example("stored_offsets"), names := {"log": log, "database": database})
-    return names
 
 
 @pytest.mark.slow
@@ -102,19 +99,19 @@ def test_sink_that_has_lost_its_partitions_stores_nothing_twice(log: raftlog.Log
     with log.consumer("payments") as stalled, closing(sqlite3.connect(":memory:")) as database:
         polled = list(stalled.records(until="end"))
         # A second sink takes over from the stalled consumer, and stores all ten records.
-        store = run_sink(log, database)["store"]
+        SINK["copy_payments"](log, database)
         for record in polled:
-            store(record)
+            SINK["store"](database, record)
         assert database.execute("select count(*) from bills").fetchone() == (10,)
         assert database.execute("select sum(next) from positions").fetchone() == (10,)
 
 
 def test_sink_fails_if_its_stored_offset_no_longer_exists(log: raftlog.Log) -> None:
     with closing(sqlite3.connect(":memory:")) as database:
-        run_sink(log, database)
+        SINK["copy_payments"](log, database)
         with log.producer() as producer:
             producer.send("payments", b"never stored", partition=0)
             last = producer.send("payments", b"kept", partition=0).result()
         log.delete_records("payments", {("payments", 0): last.offset})
         with pytest.raises(errors.OffsetOutOfRange):
-            run_sink(log, database)
+            SINK["copy_payments"](log, database)

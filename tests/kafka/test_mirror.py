@@ -385,21 +385,16 @@ def test_users_need_only_the_topic_and_the_group_and_gain_nothing(source):
 @slow
 @on_both
 def test_the_recipe_for_results_outlasts_an_outage_of_kafka(source):
-    recipe = manual.example("to-kafka").replace(
-        '{"bootstrap.servers": "kafka-1:9092"}', repr(source.settings)
-    )
-    group, names = f"export-{source.topic}", {"log": source.log}
-    recipe = recipe.replace('"scores"', repr(source.topic)).replace('"export"', repr(group))
     source.log.create_topic(source.topic)
     with source.log.producer() as producer:
         producer.send_batch(source.topic, [b"0", b"1", b"2"], [b"d"] * 3)  # librdkafka chooses partition 0
     source.cluster.kill_broker(0)
     try:
-        exec(recipe.replace("export.wait()", ""), names)
-        source.wait_for_error("Kafka did not accept a record", group)
+        export = manual.recipe("to_kafka")["export"](source.log, source.topic, source.settings)
+        source.wait_for_error("Kafka did not accept a record", f"export-{source.topic}")
     finally:
         source.cluster.restart_broker(0)
-    with names["export"] as export:
+    with export:
         until("the records are exported", lambda: export.stats.records_in == 3)
     assert export.stats.dead_letters == 0
     assert set(source.originals()) == {0, 1, 2}

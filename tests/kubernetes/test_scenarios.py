@@ -131,7 +131,7 @@ def test_5_four_brokers_and_back(installed):
 
 
 def test_a_lost_volume_is_replaced(installed):
-    """The commands are those of "Replace a lost volume" in docs/operate/kubernetes-platform.md."""
+    """The commands are those of "Replace a lost volume" in docs/operate/kubernetes.md."""
     node = node_with_a_broker()
     (group,) = [pod.group for pod in broker_pods() if pod.node == node]
     claim = f"raftlog-data-{group.removeprefix('broker-')}"

@@ -75,7 +75,7 @@ def follow(heading: str, **placeholders: object) -> str:
 
     The comment after each command says where it runs. Each question is answered with yes.
     """
-    runbook = (ROOT / "docs/operate/ray-up.md").read_text()
+    runbook = (ROOT / "docs/operate/machines.md").read_text()
     block = re.search(rf"(?ms)^#+ {re.escape(heading)}$.*?^```console\n(.*?)^```", runbook)[1]
     for name, value in placeholders.items():
         block = block.replace(name, str(value))

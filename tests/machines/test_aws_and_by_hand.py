@@ -102,15 +102,14 @@ def test_the_runbook_for_damaged_data():
             "grep -rl 987654321 /data/raftlog/*/replicas | LC_ALL=C xargs -r sed -i s/987654321/987650321/",
         )
     verified = [
-        attempt(host, f"{quoted_from('cluster-failures', 'raftlog verify')} /data/raftlog")
-        for host in MACHINES
+        attempt(host, f"{quoted_from('repair', 'raftlog verify')} /data/raftlog") for host in MACHINES
     ]
     assert sum(each.returncode != 0 for each in verified) == 1, verified
     on(HEAD, f"raftlog start --recover-only && echo {later[-1]} | raftlog produce orders")
     assert attempt(HEAD, "raftlog consume orders").returncode
     wait_for_output("raftlog health", r"orders.*offset")
-    assert numbers_in("orders", quoted_from("cluster-failures", "--skip-unreadable")) == [1, 3, *later]
-    on(HEAD, quoted_from("cluster-failures", "raftlog accept-loss orders") + " --yes")
+    assert numbers_in("orders", quoted_from("repair", "--skip-unreadable")) == [1, 3, *later]
+    on(HEAD, quoted_from("repair", "raftlog accept-loss orders") + " --yes")
     assert numbers_in("orders") == [1, 3, *later]
     on(HEAD, re.search("`(raftlog acknowledge [^`]+)`", " ".join(on(HEAD, "raftlog acknowledge").split()))[1])
     on(HEAD, "raftlog topics delete orders --yes")

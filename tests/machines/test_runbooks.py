@@ -87,11 +87,11 @@ def test_the_runbook_for_a_lost_majority():
     lose_data_of(11, 12)
     hosts.boot(11, 12)
     wait_for_output("raftlog health", "raftlog recover|archive restore")
-    on(HEAD, quoted_from("disasters", "raftlog shutdown --force"))
+    on(HEAD, quoted_from("repair", "raftlog shutdown --force"))
     on(HEAD, "mkdir left && mv raftlog-data/broker-* left && cp -r left second-copy")
-    assert "lost: brokers" in on(HEAD, quoted_from("disasters", "raftlog recover --data-dir left --dry-run"))
+    assert "lost: brokers" in on(HEAD, quoted_from("repair", "raftlog recover --data-dir left --dry-run"))
     on(HEAD, "raftlog recover --data-dir left --yes && mv left/broker-* raftlog-data")
-    on(HEAD, quoted_from("disasters", "raftlog start"))
+    on(HEAD, quoted_from("repair", "raftlog start"))
     on(HEAD, CHECK)
     wait_until_healthy()
     traffic.check_records()
@@ -114,11 +114,11 @@ def test_ray_up_sets_up_a_new_head_after_two_disks_are_lost():
 
 
 def test_the_runbook_for_a_restore():
-    restore = quoted_from("disasters", "raftlog archive restore")
+    restore = quoted_from("archive", "raftlog archive restore")
     assert "later writes are lost" in attempt(HEAD, restore).stdout
     on(HEAD, f"{restore} --yes")
     on(HEAD, CHECK)
-    on(HEAD, quoted_from("disasters", "raftlog archive verify --all-data"))
+    on(HEAD, quoted_from("archive", "raftlog archive verify --all-data"))
     assert numbers_in("sales") == list(range(1, 101))
     traffic.check_records()
 
@@ -134,9 +134,9 @@ def test_the_runbook_that_gets_records_back_from_an_old_disk():
         "raftlog start --data-dir /rescue/data --move-archive file:///rescue/archive --take-over",
         "raftlog consume sales --partition 0 --from 100 --json > sales-0.jsonl",
     ):
-        on(LAPTOP, quoted_from("disasters", command))
+        on(LAPTOP, quoted_from("repair", command))
     on(LAPTOP, "scp sales-0.jsonl 192.0.2.10: && ray stop")
-    on(HEAD, quoted_from("disasters", "raftlog produce sales --json < sales-0.jsonl"))
+    on(HEAD, quoted_from("repair", "raftlog produce sales --json < sales-0.jsonl"))
     on(12, f"mv raftlog-data/{old} .")
     assert numbers_in("sales") == list(range(1, 111))
     on(HEAD, "raftlog deployments resume live")

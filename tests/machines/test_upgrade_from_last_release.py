@@ -1,4 +1,4 @@
-"""Sets a cluster up with the files of 1.9, and follows "Upgrade from 1.9" in docs/operate/ray-up.md."""
+"""Sets a cluster up with the files of 1.9, and follows "Upgrade from 1.9" in docs/operate/machines.md."""
 
 import json
 
@@ -93,7 +93,7 @@ def test_the_deployment_is_held_and_then_copies_each_record_once():
     assert traffic.count_copies() == copies
 
     with event("the deployment is resumed"):
-        on(HEAD, quoted_from("ray-up", "raftlog deployments resume --held"))
+        on(HEAD, quoted_from("machines", "raftlog deployments resume --held"))
     assert state_of_deployment() == "running"
 
 

@@ -30,11 +30,7 @@ def test_the_pages_for_users_have_lower_case_names_in_a_folder():
 
 def test_the_index_links_to_all_pages():
     index = manual.DOCS / "README.md"
-    linked = {
-        page.parent / each.partition("#")[0]
-        for page in (index, manual.REFERENCE / "api.md")
-        for each in manual.links(manual.read(page))
-    }
+    linked = {index.parent / each.partition("#")[0] for each in manual.links(manual.read(index))}
     assert {page for page in manual.hand_written() if manual.DOCS in page.parents} - {index} - linked == set()
 
 
@@ -54,12 +50,12 @@ def site(tmp_path_factory):
 
 @pytest.mark.slow
 def test_the_api_pages_show_signatures_and_link_the_names_in_docstrings(site):
-    page = manual.read(site / "docs" / "reference" / "api-records.html")
-    once = page[page.index('id="raftlog.Log.once"') : page.index('id="raftlog.Log.consumer"')]
+    page = manual.read(site / "docs" / "reference" / "api-log.html")
+    once = page[page.index('id="raftlog.Log.once"') :]
     assert "-&gt; OnceTransaction" in re.sub("<.*?>", "", once)
     assert 'href="#raftlog.Log.producer"' in once
     assert 'href="errors.html#producerfenced"' in once
-    assert "positions_for_commit" not in page
+    assert "positions_for_commit" not in manual.read(site / "docs" / "reference" / "api-classes.html")
     pages = site.glob("docs/reference/api*.html")
     assert [page.name for page in pages if re.search(r":(meth|func|class|attr):", manual.read(page))] == []
 

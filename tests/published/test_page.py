@@ -28,7 +28,7 @@ def test_the_manual_names_each_case_that_went_wrong() -> None:
     """The manual says that every case passed except those it names, so it must name exactly the cases that
     did not pass.
     """
-    results, summary = PAGE.read_text(), manual.read(manual.DOCS / "reference/tested.md")
+    results, summary = PAGE.read_text(), manual.read(manual.ROOT / "tests/COVERAGE.md")
     wrong = {name for name, text in outcomes(results).items() if not text.startswith("nothing wrong")}
     assert wrong == {name for name in CASES if f"In `{name}`" in summary}
     assert results.count("| **") + results.count(NOT_RUN) == len(wrong), (

@@ -1,7 +1,5 @@
 """The manual's recipe for Avro runs against a registry on HTTP, and its deserializer works on Ray actors."""
 
-import re
-
 import pytest
 from waiting import PATIENCE_S
 
@@ -16,11 +14,7 @@ pytestmark = pytest.mark.slow
 
 
 def test_actors_regroup_the_records_of_the_recipe(log, url, capsys):
-    page = manual.read(manual.ROOT / "docs/use/recipes.md")
-    (recipe,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "Registry" in each)
-    recipe, replaced = re.subn(r"http://[\w:]+", url, recipe)
-    assert replaced == 1
-    exec(recipe, {"log": log})
+    manual.recipe("avro_registry")["write_and_read"](log, url)
     assert "{'kg': 3}" in capsys.readouterr().out
 
     log.create_topic("weights")

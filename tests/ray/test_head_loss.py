@@ -1,5 +1,5 @@
 """Tests the failure of the head node, which takes the whole Ray cluster down. On a new Ray cluster,
-``raftlog start`` with the same directories recovers everything, as docs/operate/cluster-failures.md
+``raftlog start`` with the same directories recovers everything, as docs/operate/repair.md
 describes.
 """
 

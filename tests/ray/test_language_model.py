@@ -20,8 +20,7 @@ def test_each_question_gets_its_own_answer(log: raftlog.Log) -> None:
 
     serve.start(proxy_location="Disabled")
     try:
-        exec(manual.example("language-model"), names := {"__name__": "__main__", "log": log})
-        with names["answering"] as answering, log.producer() as producer:
+        with manual.recipe("language_model")["start_answering"](log) as answering, log.producer() as producer:
             for country in CAPITALS:
                 producer.send("questions", {"question": f"What is the capital of {country}?"}, key=country)
             until("all questions are answered", lambda: answering.stats.records_out == len(CAPITALS))

@@ -60,7 +60,7 @@ def test_only_an_operator_restores_and_the_runbook_gets_the_newer_records_back(s
     nodes.start(1)
     until("health reports the old disks", lambda: "former_data" in kinds_of_problems(nodes))
 
-    # These are the steps of "Get records back from old disks" in docs/operate/disasters.md.
+    # These are the steps of "Get records back from old disks" in docs/operate/repair.md.
     (found,) = json.loads(nodes.raftlog("status", "--json"))["cluster"]["former_data"]
     assert (found["ranges"], found["doubt"]) == ([["numbers", 0, 100, 200]], "")
     folders = [each.partition(":")[2] for each in found["folders"]]

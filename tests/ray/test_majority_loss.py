@@ -1,5 +1,5 @@
 """Tests the permanent loss of two of three disks. A normal start cannot bring the cluster back, but
-``raftlog recover`` restores it from the third disk, as docs/operate/disasters.md describes.
+``raftlog recover`` restores it from the third disk, as docs/operate/repair.md describes.
 """
 
 from __future__ import annotations

@@ -81,7 +81,7 @@ def operator(tmp_path: Path, sessions: str) -> Iterator[Operator]:
 
 def test_a_drill_with_productions_options_leaves_production_alone(operator: Operator, tmp_path: Path) -> None:
     copy = tmp_path / "copy"
-    (restore,) = commands_in("disasters.md", "Practise a restore", {"s3://copy/folder": copy.as_uri()})
+    (restore,) = commands_in("archive.md", "Practise a restore", {"s3://copy/folder": copy.as_uri()})
     config = {"archive": operator.archive.as_uri(), "archive_interval_ms": 1000}
     with LocalCluster(data_dir=tmp_path / "production", config=config) as production:
         production.log.create_topic("orders", partitions=1, config={"flush": "archive"})
@@ -196,7 +196,7 @@ def test_the_archive_moves_with_its_restore_points(operator: Operator, tmp_path:
 def test_a_second_region_continues_from_its_copy(operator: Operator, tmp_path: Path) -> None:
     copy = tmp_path / "copy"
     verify, start, _, print_ca = commands_in(
-        "disasters.md", "Recover in a second region", {"s3://copy/folder": copy.as_uri()}
+        "archive.md", "Recover in a second region", {"s3://copy/folder": copy.as_uri()}
     )
     operator.create()
     operator.run("raftlog shutdown")

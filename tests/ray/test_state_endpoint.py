@@ -12,8 +12,10 @@ from tools import manual
 
 
 @pytest.mark.slow
-def test_the_endpoint_follows_the_pipeline(log: raftlog.Log) -> None:
+def test_the_endpoint_follows_the_pipeline(log: raftlog.Log, monkeypatch) -> None:
     from ray import serve
+
+    monkeypatch.setattr(raftlog, "connect", lambda: log)
 
     def count(record, state):
         state.value = (state.value or 0) + 1
@@ -31,7 +33,7 @@ def test_the_endpoint_follows_the_pipeline(log: raftlog.Log) -> None:
         until("the first login is committed", lambda: processing.stats.records_in == 1)
         serve.start(proxy_location="Disabled")
         try:
-            exec(manual.example("state-endpoint"), {"__name__": "__main__", "log": log, "raftlog": raftlog})
+            manual.recipe("state_endpoint")
             assert (logins_of("ada"), logins_of("bob")) == (1, 0)
             log_in(b"bob")
             until("the endpoint sees the new login", lambda: logins_of("bob") == 1)

@@ -16,8 +16,7 @@ from tools import manual
 def test_training_sees_every_record_once_although_a_worker_dies(log: raftlog.Log, tmp_path: Path) -> None:
     train = pytest.importorskip("ray.train")
     trainers = pytest.importorskip("ray.train.v2.api.data_parallel_trainer")
-    names: dict[str, Any] = {"__name__": "recipe"}
-    exec(manual.example("train"), names)
+    names = manual.recipe("resume_training")
     log.create_topic("samples", partitions=2)
     with log.producer() as producer:
         for number in range(400):

@@ -1,13 +1,12 @@
-"""Runs the examples in docs/operate/acls.md verbatim. Each of four users can do its work with the
+"""Grants the ACLs in docs/operate/security.md verbatim. Each of four users can do its work with the
 documented permissions, and fails if any one of them is missing.
 """
 
 from __future__ import annotations
 
-import re
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
+from itertools import groupby
 
 import pytest
 from waiting import PATIENCE_S
@@ -16,14 +15,49 @@ import raftlog
 from raftlog.errors import PermissionDenied
 from raftlog.testing import LocalCluster
 from tests.cli.cli_kit import commands_of
+from tools import manual
 
 pytestmark = pytest.mark.slow
 
-PAGE = (Path(__file__).parents[2] / "docs/operate/acls.md").read_text()
-EXAMPLE = re.compile(r"<!-- example: (\w+) -->\n(?:```console\n(.*?)```\n\n)?```python\n(.*?)```", re.DOTALL)
-FOUND = EXAMPLE.findall(PAGE)
-PROGRAMS = {user: program for user, _, program in FOUND}
-COMMANDS = {user: [shlex.split(line)[2:] for line in lines.splitlines()] for user, lines, _ in FOUND if lines}
+PROGRAMS = {
+    "administrator": """
+for name in ("videos", "orders", "invoices", "orders.dead"):
+    log.create_topic(name, exist_ok=True)
+log.queue("videos", group="render").create()  # also creates videos.results and videos.dead
+""",
+    "caller": """
+with log.queue("videos", group="render") as queue:
+    task_id = queue.put(b"cat.mp4")
+""",
+    "worker": """
+with log.queue("videos", group="render", retries=0) as queue:
+    for task in queue.take(1):
+        with task:  # if the value is not valid UTF-8, the task becomes a dead letter
+            task.result = task.value.decode().upper().encode()
+    queue.flush()
+""",
+    "result": """
+with log.queue("videos", group="render") as queue:
+    print(queue.result(task_id), queue.status(task_id))
+""",
+    "pipeline": """
+def to_invoice(record):
+    return b"%d EUR" % int(record.value)  # a value that is not a number becomes a dead letter
+
+
+log.process("orders", "invoices", group="billing", fn=to_invoice, retries=0, until="end").wait()
+""",
+    "nightly": """
+with log.run("nightly-2026-12-22") as run:
+    run.step("count", sum, [1, 2, 3])
+
+with log.run("nightly-2026-12-22") as run:  # opens the run again, as after a crash
+    print(run.step("count", sum, [1, 2, 3]))  # prints the stored result
+    run.forget()  # deletes the run's topic
+""",
+}
+GRANTS = [shlex.split(line)[2:] for line in manual.example("permissions").splitlines()]
+COMMANDS = {user: list(commands) for user, commands in groupby(GRANTS, key=lambda words: words[2])}
 RIGHTS = [
     (user, operation, *words[4:])
     for user, commands in COMMANDS.items()

@@ -1,4 +1,4 @@
-"""Queue operators need only the permissions that docs/operate/acls.md lists."""
+"""Queue operators need only the permissions that docs/operate/security.md lists."""
 
 from __future__ import annotations
 

@@ -11,11 +11,11 @@ import pytest
 import yaml
 
 from raftlog.telemetry.catalogue import BROKER_METRICS, CLUSTER_METRICS, DEPLOYMENT_METRICS, Kind, Metric
+from tools.reference.metrics import EVENTS
 
 ROOT = Path(__file__).parents[2]
 DASHBOARD = ROOT / "deploy" / "grafana" / "raftlog.json"
 ALERTS = ROOT / "deploy" / "grafana" / "alerts.yaml"
-EVENTS_PAGE = ROOT / "docs/operate/monitor.md"
 METRICS = {f"ray_{each.name}": each for each in BROKER_METRICS + CLUSTER_METRICS + DEPLOYMENT_METRICS}
 USE = re.compile(r"\b(ray_raftlog_\w+)(\{([^}]*)\})?")
 ALWAYS = {"cluster"}
@@ -137,12 +137,7 @@ def test_the_docs_name_every_event_and_no_other() -> None:
         for path in (ROOT / "raftlog").rglob("*.py")
         for name in re.findall(r'"([a-z]+_[a-z_]+)"', path.read_text())
     }
-    table = EVENTS_PAGE.read_text().split("| event | subject |")[1].split("\n\n")[0]
-    documented = {
-        name
-        for row in table.splitlines()
-        for name in re.findall(r"`([a-z_]+)`", row.split("|")[1] if row else "")
-    }
+    documented = {name for names in EVENTS.values() for name in names.split()}
     assert len(documented) > 20
     assert documented <= logged, "the manual lists events that are never logged"
     for path in (ROOT / "raftlog").rglob("*.py"):

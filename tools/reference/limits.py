@@ -45,7 +45,7 @@ _LIMITS: Final = {
         "Number of entries in a partition's list of archived volumes": (
             "{record.volume.LISTED_VOLUMES_MAX}. One entry describes up to "
             "{storage.config.StorageConfig.volumes_per_bundle} "
-            "[volumes](../operate/archive.md#what-is-stored-in-the-archive)."
+            "volumes, which are its files in the archive."
         ),
         "Number of brokers that raftlog starts automatically": "One on each node, up to "
         "{sizing.USUAL_NODES} brokers. If the amount of data or the load requires more, raftlog uses up to "

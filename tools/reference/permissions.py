@@ -66,13 +66,57 @@ _EXCEPTIONS: Final = """\
 - To change the topic to which a queue's workers write dead letters or results, a user of the Python client
   needs `write` on the new topic, and `create` if it does not exist.
 """
+_OPERATIONS: Final = {
+    "create a queue, or join a share group": "`read` on the topic and group; for a queue, `create` on its "
+    "results and dead-letter topics",
+    "protect unfinished tasks from retention": "`write` or `alter-configs` on the topic, without which the "
+    "queue warns, and retention can delete them",
+    "delete a queue": "`delete` on the group, `read` on the topic",
+    "see a queue's settings": "`describe` on the group; for single tasks, also `read` on the topic and its "
+    "results",
+    "retry a task, or change any schedule": "`write` on the topic; to run a schedule now, also `read`",
+    "list schedules": "`describe` on the topic; `read` for their values",
+    "cancel a task, or process with another `order` than the default": "those of a queue's worker",
+    "process with `state` or `event_time`": "also `read` and `write` on `<group>.state`, `write` on "
+    "`<group>.late`, and `create` if they are missing",
+    "add or remove a `regroup`": "also `delete` on the group, and on `<group>.state` if its partitions "
+    "change",
+    "give a pipeline more partitions": "also `alter` on `<group>.state`",
+    "list dead letters": "`describe` on the topic, `read` on the dead-letter topic and on the group "
+    "`<topic>.revive`",
+    "remove dead letters": "also `write` on the transactional ids `<topic>.revive-…`; to retry a queue's, "
+    "also `write` on the topic",
+    "retry a processor's dead letters": "those for removing, `read` on its group, and `create`, `read` and "
+    "`write` on `raftlog.retry.<group>.<topic>`; `alter` on it if the source has grown. Such a user can "
+    "feed any record to the group.",
+    "process those retries": "`read` on the retry topic, or they wait; with another `order`, also `create` "
+    "and `write` on its `.results`",
+    "write with `log.once`": "also `write` on the transactional id `raftlog.once/<id>`, so a prefix such as"
+    " `raftlog.once/order-` separates teams. All users share `once_ids_max`.",
+    "configure a share group": "`alter-configs` on the group",
+    "run a pipeline's stages": "nothing more: `read` on its group, by name or prefix, with `write` on the "
+    "transactional ids `<group>-…` covers the stages' groups and topics",
+    "run a mirror of `orders`": "`read` and `write` on the topic, and `read` on the group "
+    "`raftlog.mirror.orders`; `create` and `alter` to create and enlarge the topic",
+    "look up a pipeline's state": "`read` on `<group>.state`",
+    "rewind a pipeline": "`read` on its sources, and `read`, `delete` and `create` on its own topics and "
+    "the emptied outputs",
+}
+"""The permissions for what the guide's examples do not show."""
 
 
 def page() -> str:
     *some, last = (_request(name) for name, needs in NEEDS.items() if not needs)
     notes = f"- {', '.join(some)} and {last} need no permission.\n{_EXCEPTIONS}"
     return joined(
-        [_INTRODUCTION, table(["permission", "allows the user to", "Kafka requests"], _rows()), notes]
+        [
+            _INTRODUCTION,
+            table(["permission", "allows the user to", "Kafka requests"], _rows()),
+            notes,
+            "## Queues, pipelines and runs",
+            "These add to [the minimal permissions](../operate/security.md#grant-permissions-with-acls).",
+            table(["operation", "permissions"], map(list, _OPERATIONS.items())),
+        ]
     )
 
 

@@ -122,7 +122,7 @@ def test_a_copy_may_lag_behind_a_clean_stop() -> None:
 
 def test_a_copy_that_predates_a_gap_in_the_original_reuses_the_offsets_after_that_gap() -> None:
     """A copy of the archive has no record of the offsets that were assigned after it was made, so a cluster
-    restored from it assigns them again. docs/start/guarantees.md states this limitation.
+    restored from it assigns them again. docs/start/how-it-works.md states this limitation.
     """
     first = with_orders()
     first.kill()

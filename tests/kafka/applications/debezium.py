@@ -223,7 +223,7 @@ def test_erased_values_are_reported_and_replica_identity_full_keeps_them(
         database.run("UPDATE items SET views = 1, tags = NULL WHERE id = 1")
         assert load(3, accept="debezium-nulls").possibly_erased == dict.fromkeys(large, 1)
         assert lake.rows("id", *large)[0] == (1, *[None] * len(large)), (
-            "Debezium's behaviour has changed, so docs/reference/table-writes.md needs updating"
+            "Debezium's behaviour has changed, so docs/process/tables.md needs updating"
         )
         # With REPLICA IDENTITY FULL, row 2 keeps its values, and an update of row 1 restores its erased
         # values.

@@ -1,6 +1,6 @@
 """Flink and raftlog process the same out-of-order flight data, and must agree on results and late records.
 
-``EventTime.java`` describes how Flink is run. docs/reference/event-time-rules.md lists the differences.
+``EventTime.java`` describes how Flink is run. ``raftlog.EventTime`` lists the differences.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Follows each remedy of the table in docs/reference/batches.md, and checks that its limit is still there."""
+"""Follows each remedy of the table in docs/process/basics.md, and checks that its limit is still there."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.processing.calling.column_kit import ColumnWorld
 
 pytestmark = [pytest.mark.filterwarnings("ignore:::ray"), pytest.mark.slow]
 
-PAGE = Path(__file__).parents[3] / "docs/reference/batches.md"
+PAGE = Path(__file__).parents[3] / "docs/process/basics.md"
 
 
 class Titled(BaseModel):
@@ -151,6 +151,6 @@ def test_the_remedy_gives_the_right_results(name):
 
 
 def test_each_row_of_the_table_has_a_case():
-    table = PAGE.read_text().partition("## Limits and their remedies")[2]
+    table = PAGE.read_text().partition("## Limits and their remedies")[2].partition("\n## ")[0]
     rows = [line for line in table.splitlines() if line.startswith("| ")][2:]
     assert len(rows) == len(LIMITS) - 1  # One row has two cases.

@@ -176,7 +176,7 @@ def former_data(survey: Survey) -> Iterator[Problem]:
                 f"the disks of an earlier cluster {'may have' if former.doubt else 'have'} records that this "
                 f"cluster lacks ({which}), in {format_names(former.folders)}"
             ),
-            'follow "Get records back from old disks" in docs/operate/disasters.md, and then '
+            'follow "Get records back from old disks" in docs/operate/repair.md, and then '
             "move these folders out of the data directory",
         )
 

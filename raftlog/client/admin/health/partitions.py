@@ -105,7 +105,7 @@ def damaged_partitions(survey: Survey) -> Iterator[Problem]:
             if _is_internal(survey, topic):
                 do = f"keep its data; {_restore_advice(survey)}"
             else:
-                do = "keep its data, and see docs/operate/cluster-failures.md for how to recover"
+                do = "keep its data, and see docs/operate/repair.md for how to recover"
             yield Problem(
                 "damaged",
                 "failing",
