@@ -8,7 +8,7 @@ import sys
 
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
-from confluent_kafka.serialization import SerializationContext
+from confluent_kafka.serialization import MessageField, SerializationContext
 
 import raftlog
 from raftlog.schemas import Registry
@@ -18,7 +18,7 @@ SCHEMA = '{"type": "record", "name": "Parcel", "fields": [{"name": "kg", "type":
 
 def write_and_read(log: raftlog.Log, url: str) -> None:
     encode = AvroSerializer(SchemaRegistryClient({"url": url}), SCHEMA)
-    context = SerializationContext("avro-parcels", "value")
+    context = SerializationContext("avro-parcels", MessageField.VALUE)
 
     log.create_topic("avro-parcels", exist_ok=True)
     with log.producer(value_serializer=lambda parcel: encode(parcel, context)) as producer:

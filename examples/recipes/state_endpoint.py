@@ -8,7 +8,7 @@ import raftlog
 
 
 class Logins:
-    def __init__(self, logins: raftlog.Table[str, Any]) -> None:
+    def __init__(self, logins: raftlog.Table) -> None:
         self.logins = logins
         logins.catch_up()  # loads the state before the first request
 

@@ -95,7 +95,7 @@ def test_trial_runs_write_outside_the_published_files(monkeypatch, flag):
 
 def test_every_block_is_on_one_page_and_every_part_is_shown():
     text = "".join((ROOT / each).read_text() for each in page.PAGES)
-    assert sorted(page.MARKED.findall(text)) == sorted(BLOCKS)
+    assert sorted(page.MARKED.findall(text)) == sorted([*BLOCKS, "headline"])  # The README repeats that one.
     assert {part for block in BLOCKS.values() for part in block.parts} == set(run.PARTS)
 
 

@@ -73,7 +73,8 @@ def test_variables_are_found(source):
 
 def test_the_page_has_each_metric():
     defined = {each.name for each in vars(catalogue).values() if isinstance(each, catalogue.Metric)}
-    assert set(re.findall(r"^\| `(\w+)`", metrics.page(), re.MULTILINE)) == defined | set(PROBLEM_KINDS)
+    page = metrics.page().partition("## Events")[0]
+    assert set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE)) == defined | set(PROBLEM_KINDS)
 
 
 def test_the_page_has_each_permission_that_a_request_needs():

@@ -7,10 +7,11 @@ import inspect
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-MODULES: Final = ("windows", "agg", "joins", "serde", "schemas", "backups", "serve", "testing")
+MODULES: Final = ("windows", "agg", "joins", "schemas", "backups", "serve", "testing")
 """The public modules, apart from ``aio``, which docs/reference/api.md describes, and those with pages of
 their own.
 """
+SERDES: Final = ("json", "string", "pydantic", "msgspec", "Serde")
 FIXTURES: Final = ("raftlog_cluster", "raftlog_log", "raftlog_topic", "raftlog_connected")
 RETURNED: Final = (
     "raftlog.security.acls.Acl",
@@ -66,6 +67,7 @@ def names() -> dict[str, list[str]]:
     """Return the names that each page describes, by its title."""
     top = [name for name in exported("raftlog") if name != "raftlog.Log"]
     in_modules = [name for module in MODULES for name in exported(f"raftlog.{module}")]
+    in_modules += (f"raftlog.serde.{name}" for name in SERDES)
     return {
         "Functions": [*filter(str.islower, top), "raftlog.console.start"],
         "Log": ["raftlog.Log"],
