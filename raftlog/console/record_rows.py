@@ -6,6 +6,8 @@ worker thread.
 
 from __future__ import annotations
 
+from contextlib import suppress
+from math import inf
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,7 +18,7 @@ from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import decode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
-from raftlog.record.search import Filter
+from raftlog.record.search import Filter, Pattern
 from raftlog.record.types import Record
 
 PREVIEW_BYTES: Final = 4096
@@ -27,11 +29,9 @@ PREVIEW_HEADERS_MAX: Final = 50
 """The maximum number of headers per record in the list of records."""
 _JS_INTEGER_MAX: Final = 2**53
 """The limit up to which JavaScript represents integers exactly."""
-MARKER_KINDS: Final = frozenset({"commit", "abort"})
-"""The row kinds that are transaction markers rather than records.
-
-A marker's timestamp comes from a broker, so it may be far from the timestamps of the surrounding records.
-"""
+_EXCERPT_BYTES: Final = 400
+_BYTES_BEFORE_MATCH: Final = 24
+_CLOCK_SKEW_MAX_MS: Final = 60_000
 _CONTROL_BYTES: Final = bytes({*range(32), 127} - set(b"\t\n\r\x1b"))
 """Control characters that are rare in text. ESC is not included, because it starts terminal colour codes."""
 _CONTROL_FRACTION_MAX: Final = 0.1
@@ -49,6 +49,8 @@ class DisplayData(msgspec.Struct, omit_defaults=True):
     """The data, possibly truncated, if it is binary."""
     is_cut: bool = False
     """Whether the data was truncated."""
+    excerpt: DisplayData | None = None
+    """The part of the data that matches a search, unless the match is at the beginning."""
 
 
 class BatchInfo(msgspec.Struct, omit_defaults=True):
@@ -74,6 +76,10 @@ class Row(msgspec.Struct, omit_defaults=True):
     partition: int
     offset: int
     timestamp_ms: int
+    merge_ms: int | None = None
+    """The time by which the row is ordered among those of other partitions. A marker has none, because its
+    timestamp comes from a broker, and may be far from those of the surrounding records.
+    """
     exact_ms: str = ""
     """The timestamp as a string if it is too large for a JavaScript number, and otherwise empty."""
     key: DisplayData | None = None
@@ -96,6 +102,15 @@ class Row(msgspec.Struct, omit_defaults=True):
     batch: BatchInfo | None = None
 
 
+class Marker(NamedTuple):
+    """The end of a transaction in one partition."""
+
+    partition: int
+    offset: int
+    producer_id: str
+    is_commit: bool
+
+
 class SearchResult(msgspec.Struct):
     """The rows that matched a filter in one fetch response, and how far the search got."""
 
@@ -104,9 +119,13 @@ class SearchResult(msgspec.Struct):
     next: int
     """The offset after the last record that was scanned."""
     first_ms: int | None = None
-    """The first timestamp of the first scanned batch, or None if no data batch was scanned."""
+    """The merge time (see ``Row.merge_ms``) of the first scanned record, or None if there is none."""
     last_ms: int | None = None
-    """The highest timestamp of the last scanned batch, or None if no data batch was scanned."""
+    """The merge time of the last scanned batch, or None if no data batch was scanned."""
+    records: int = 0
+    """The number of scanned records, whether they match or not. Hidden records are not counted."""
+    markers: list[Marker] = []
+    """The scanned transaction markers, if the records of open transactions are shown."""
 
 
 class _Entry(NamedTuple):
@@ -132,6 +151,7 @@ def find_rows(
     newest: bool = False,
     last_stable_offset: int | None = None,
     size_max: int = PREVIEW_BYTES,
+    now_ms: float = inf,
 ) -> SearchResult:
     """Find the records that match a filter in fetched frames (encoded log entries).
 
@@ -148,12 +168,14 @@ def find_rows(
             result also includes markers and the records of aborted and open transactions. If it is None,
             markers and aborted records are skipped, as they are for consumers.
         size_max: The size in bytes to which keys, values and header values are truncated.
+        now_ms: The current time. Later timestamps are not used to order rows.
 
     Raises:
         CorruptFrame: A frame is corrupt.
     """
     result = SearchResult([], first)
     entries: list[_Entry] = []
+    log_times: dict[int, int] = {}  # by the base offset of each batch
     for frame, at in iter_frames(frames):
         if frame.kind != BATCH:
             continue
@@ -166,15 +188,26 @@ def find_rows(
             break
 
         result.next = min(header.next_offset, end)
+        log_time_ms = frame.leader_time_ms
+        shows_hidden = last_stable_offset is not None
         if not header.is_control:
             if result.first_ms is None:
-                result.first_ms = header.first_timestamp
-            result.last_ms = header.max_timestamp
+                result.first_ms = _merge_time(header.first_timestamp, log_time_ms, now_ms)
+            result.last_ms = _merge_time(header.max_timestamp, log_time_ms, now_ms)
+            if shows_hidden or not is_hidden(header, aborted):
+                result.records += min(header.record_count, result.next - max(header.base_offset, first))
+        elif shows_hidden:
+            with suppress(CorruptBatch):  # The marker then gets a row that says so.
+                is_commit = decode_marker(batch, header).commit
+                result.markers.append(
+                    Marker(partition, header.base_offset, str(header.producer_id), is_commit)
+                )
 
         batch_entries = _entries(batch, header, aborted, record_filter, last_stable_offset)
         if header.base_offset < first or header.next_offset > end:
             batch_entries = [entry for entry in batch_entries if first <= entry.offset < end]
         entries += batch_entries
+        log_times[header.base_offset] = log_time_ms
 
         # There are too many matches. When reading forwards, keep the first ones, and resume at the first one
         # left out. Otherwise keep only the last ones, and continue.
@@ -185,8 +218,18 @@ def find_rows(
                 break
             del entries[:-rows_max]
 
-    result.rows = [_row(entry, partition, size_max) for entry in entries]
+    for entry in entries:
+        row = _row(entry, partition, size_max, record_filter.pattern)
+        if entry.record is not None:
+            row.merge_ms = _merge_time(row.timestamp_ms, log_times[entry.header.base_offset], now_ms)
+        result.rows.append(row)
     return result
+
+
+def _merge_time(timestamp_ms: int, log_time_ms: int, now_ms: float) -> int:
+    """Return a record's timestamp or, if that is missing or in the future, roughly when it was written."""
+    is_plausible = 0 <= timestamp_ms <= now_ms + _CLOCK_SKEW_MAX_MS
+    return timestamp_ms if is_plausible else log_time_ms
 
 
 def _entries(
@@ -237,7 +280,7 @@ def _matching_entries(
     ]
 
 
-def _row(entry: _Entry, partition: int, size_max: int) -> Row:
+def _row(entry: _Entry, partition: int, size_max: int, pattern: Pattern | None) -> Row:
     """Convert an entry to a row for the browser, truncating keys, values and headers to ``size_max`` bytes.
 
     The entry has no record if it is a transaction marker or an unreadable batch.
@@ -249,8 +292,8 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
         row.timestamp_ms = record.timestamp_ms
         if abs(row.timestamp_ms) > _JS_INTEGER_MAX:
             row.exact_ms = str(row.timestamp_ms)
-        row.key = to_display_data(record.key, size_max)
-        row.value = to_display_data(record.value, size_max)
+        row.key = _with_excerpt(record.key, size_max, pattern)
+        row.value = _with_excerpt(record.value, size_max, pattern)
         row.windows = to_display_data(window_results(record), size_max)
         row.headers = [
             (name, to_display_data(value, size_max)) for name, value in record.headers[:PREVIEW_HEADERS_MAX]
@@ -274,6 +317,20 @@ def _row(entry: _Entry, partition: int, size_max: int) -> Row:
         is_transactional=header.is_transactional,
     )
     return row
+
+
+def _with_excerpt(given: bytes | None, size_max: int, pattern: Pattern | None) -> DisplayData | None:
+    """Prepare a key or value for display, and add the part that matches if a row would not show it."""
+    shown = to_display_data(given, size_max)
+    if shown is None or given is None or pattern is None:
+        return shown
+    position = pattern.find(given)
+    if position is not None and position > 2 * _BYTES_BEFORE_MATCH:
+        start = position - _BYTES_BEFORE_MATCH
+        while start < position and given[start] & 0xC0 == 0x80:  # Do not begin within a UTF-8 character.
+            start += 1
+        shown.excerpt = to_display_data(given[start:], _EXCERPT_BYTES)
+    return shown
 
 
 def record_at(frames: memoryview, offset: int) -> Record | None:

@@ -5,6 +5,11 @@ earliest timestamp (or the latest, when the newest records come first). This mer
 order without having to read any of them to the end first. Memory holds only the data of a few fetches and the
 rows that will be shown next.
 
+A partition's rows always come in offset order, but its timestamps need not rise. A late record must not make
+the newer records behind it wait for its own time. A row therefore comes as early as any buffered row behind
+it. Beyond the buffer, a backward scan regularly asks the leaders which partitions still have newer records
+than the rows that it is returning, and lets these partitions take turns with the others.
+
 To read backwards, a cursor fetches a range of offsets just below its position. It estimates from the previous
 fetch how many offsets fit into the next one.
 """
@@ -35,10 +40,11 @@ from raftlog.api.extension import (
     RpcConnection,
     end_offset_and_term_of,
 )
-from raftlog.console.record_rows import MARKER_KINDS, Row, SearchResult, find_rows
-from raftlog.errors import OffsetOutOfRange, RaftlogError
+from raftlog.console.record_rows import Row, SearchResult, find_rows
+from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
+from raftlog.record.gap import offsets_between
 from raftlog.record.search import Filter
 
 SEARCH_BYTES: Final = 1 << 20
@@ -59,6 +65,8 @@ _FETCHES_MAX: Final = 8
 """The maximum number of fetches for one range of offsets when a scan reads backwards. If the range needs
 more, the scan retries with a smaller range.
 """
+_TURN_ROWS: Final = 10
+"""After this many rows in timestamp order, the partitions that late records hold up get as many rows."""
 _STEP_GROWTH_MAX: Final = 8
 _STEP_GROWTH_IN_GAP: Final = 64
 
@@ -95,6 +103,8 @@ class _PartitionCursor:
     """The number of offsets to read in one step when scanning backwards."""
     prefetch: _Prefetch | None = None
     """The pending prefetch, or None if there is none."""
+    rows_in_turn: int = 0
+    """The number of rows that the cursor may return next, whatever their timestamps."""
 
     @property
     def is_at_end(self) -> bool:
@@ -105,10 +115,21 @@ class _PartitionCursor:
         again.
         """
         if self.rows:
-            offset = self.rows[0].offset
-            self.position = offset + 1 if newest else offset
-            self.position_ms = self.rows[0].timestamp_ms
-            self.rows.clear()
+            self.move_to(self.rows[0].offset, self.rows[0].merge_ms, newest)
+
+    def move_to(self, offset: int, merge_ms: int | None, newest: bool) -> None:
+        """Discard the buffered rows, and continue at the row with this offset and time."""
+        self.position = offset + 1 if newest else offset
+        self.position_ms = merge_ms
+        self.rows.clear()
+
+    def advance_late_rows(self, newest: bool) -> None:
+        """Give each buffered row the time of the most urgent row behind it, if that is more urgent."""
+        most_urgent = max if newest else min
+        behind_ms = None
+        for row in reversed(self.rows):
+            known = (time_ms for time_ms in (row.merge_ms, behind_ms) if time_ms is not None)
+            behind_ms = row.merge_ms = most_urgent(known, default=None)
 
     def cancel_prefetch(self) -> None:
         """Cancel the pending prefetch, if there is one."""
@@ -162,6 +183,14 @@ class Scan:
         """The size of each fetch, in bytes."""
         self.total_offsets = 0
         """The total number of offsets to scan, over all partitions."""
+        self.unavailable: list[int] = []
+        """The partitions that the scan leaves out, because they had no leader when it began."""
+        self.held_back = 0
+        """The number of offsets that the scan leaves out, because open transactions hold them back."""
+        self._confirmed_rows = 0
+        self._unconfirmed: list[tuple[_PartitionCursor, int, int | None]] = []
+        """The cursor, offset and time of each returned row that the browser may not have received."""
+        self._rows_since_turn = 0
 
     @property
     def offsets_scanned(self) -> int:
@@ -183,23 +212,28 @@ class Scan:
             time_ms: A timestamp to start from. It takes precedence over ``offset``.
 
         Raises:
-            RaftlogError: A partition's leader was not found, or the topic was deleted.
+            RaftlogError: The topic was deleted, or the user may not read it.
         """
-        starts, stable = await asyncio.gather(
-            self._committed_offset_finder.find_each(views, OFFSET_EARLIEST),
-            self._committed_offset_finder.find_each(views, OFFSET_LATEST),
+        finder = self._committed_offset_finder
+        firsts, lasts = await asyncio.gather(
+            finder.find_available(views, OFFSET_EARLIEST), finder.find_available(views, OFFSET_LATEST)
         )
-        ends = (
-            await self._uncommitted_offset_finder.find_each(views, OFFSET_LATEST)
-            if self._show_aborted
-            else stable
-        )
+        available = firsts.keys() & lasts.keys()
+        self.unavailable = [view.index for view in views if view not in available]
+        views = [view for view in views if view in available]
+
+        if self._show_aborted:
+            ends = await self._uncommitted_offset_finder.find_each(views, OFFSET_LATEST)
+        else:
+            ends = [lasts[view].offset for view in views]
+            self.held_back = sum(offsets_between(last.offset, last.committed_end) for last in lasts.values())
         begins: Sequence[int | None] = [offset] * len(views)
         if time_ms is not None:
-            begins = await self._committed_offset_finder.find_each_by_time(views, time_ms)
+            begins = await finder.find_each_by_time(views, time_ms)
 
-        for view, start, end, last_stable, begin in zip(views, starts, ends, stable, begins, strict=True):
-            self._last_stable_offsets[view.index] = last_stable
+        for view, end, begin in zip(views, ends, begins, strict=True):
+            start = firsts[view].offset
+            self._last_stable_offsets[view.index] = lasts[view].offset
             if begin is None:
                 begin = end if self.is_newest_first else start
             begin = min(max(begin, start), end)
@@ -209,6 +243,23 @@ class Scan:
                 self._cursors.append(cursor)
         self.total_offsets = sum(abs(cursor.stop_offset - cursor.position) for cursor in self._cursors)
 
+    def resume_after(self, received_rows: int) -> None:
+        """Continue after the rows that the browser has received, counted from the start of the scan.
+
+        If a response was aborted, the scan has returned further rows that never arrived.
+
+        Raises:
+            ConfigError: The scan cannot continue after that number of rows.
+        """
+        arrived = received_rows - self._confirmed_rows
+        if not 0 <= arrived <= len(self._unconfirmed):
+            raise ConfigError(f"this search cannot be resumed after {received_rows} rows: start it again")
+        # Going backwards leaves each cursor at its first lost row.
+        for cursor, offset, merge_ms in reversed(self._unconfirmed[arrived:]):
+            cursor.move_to(offset, merge_ms, self.is_newest_first)
+        self._confirmed_rows = received_rows
+        self._unconfirmed.clear()
+
     async def rows(self, count: int) -> AsyncGenerator[list[Row]]:
         """Yield the next ``count`` rows, in lists, as they are found.
 
@@ -217,7 +268,7 @@ class Scan:
         Raises:
             RaftlogError: A partition could not be read.
         """
-        cursors = self._cursors = [cursor for cursor in self._cursors if not cursor.is_at_end]
+        cursors = [cursor for cursor in self._cursors if not cursor.is_at_end]
         # A search through a few partitions requests each one's next records while it is still filtering the
         # previous ones.
         is_searching = bool(self._filter)
@@ -239,13 +290,16 @@ class Scan:
 
             # Merge the partitions by timestamp. The top of the heap is the cursor whose row comes next, or
             # which has to read more before that can be known.
-            heap = [(self._heap_key(cursor), number) for number, cursor in enumerate(cursors)]
-            heapify(heap)
+            heap = self._heap_of(cursors)
             while heap and count:
                 _, number = heap[0]
                 cursor = cursors[number]
+                if cursor.rows and self._rows_since_turn == _TURN_ROWS:
+                    await self._give_turns(cursors, cursor.rows[0].merge_ms)
+                    heap = self._heap_of(cursors)
+                    continue
                 if cursor.rows:
-                    ready_rows.append(cursor.rows.popleft())
+                    ready_rows.append(self._take_row(cursor))
                     count -= 1
                 elif cursor.is_at_end:
                     heappop(heap)
@@ -263,12 +317,48 @@ class Scan:
                 cursor.cancel_prefetch()
                 cursor.rewind(self.is_newest_first)
 
+    def _take_row(self, cursor: _PartitionCursor) -> Row:
+        row = cursor.rows.popleft()
+        self._unconfirmed.append((cursor, row.offset, row.merge_ms))
+        if cursor.rows_in_turn:
+            cursor.rows_in_turn -= 1
+        else:
+            self._rows_since_turn += 1
+        return row
+
+    async def _give_turns(self, cursors: list[_PartitionCursor], reached_ms: int | None) -> None:
+        """Give a turn to each partition whose next rows are older than ``reached_ms``, the time that the
+        merge has reached, although a newer record lies behind them.
+        """
+        self._rows_since_turn = 0
+        if not self.is_newest_first or reached_ms is None:
+            return
+        waiting = [
+            cursor
+            for cursor in cursors
+            if cursor.position != cursor.stop_offset and self._heap_key(cursor) > -reached_ms
+        ]
+        if not waiting:
+            return
+        finder = self._uncommitted_offset_finder
+        newer = await finder.find_available([cursor.view for cursor in waiting], reached_ms + 1)
+        held_up = [
+            cursor
+            for cursor in waiting
+            if cursor.view in newer and newer[cursor.view].offset < cursor.position
+        ]
+        for cursor in held_up:
+            cursor.rows_in_turn = max(_TURN_ROWS // len(held_up), 1)
+
+    def _heap_of(self, cursors: list[_PartitionCursor]) -> list[tuple[float, int]]:
+        heap = [(self._heap_key(cursor), number) for number, cursor in enumerate(cursors)]
+        heapify(heap)
+        return heap
+
     def _heap_key(self, cursor: _PartitionCursor) -> float:
         """Return the heap key of a partition's cursor. The cursor with the lowest key is read next."""
-        time_ms = cursor.position_ms
-        if cursor.rows:
-            time_ms = None if cursor.rows[0].kind in MARKER_KINDS else cursor.rows[0].timestamp_ms
-        if time_ms is None:
+        time_ms = cursor.rows[0].merge_ms if cursor.rows else cursor.position_ms
+        if time_ms is None or cursor.rows_in_turn:
             return float("-inf")
         return -time_ms if self.is_newest_first else time_ms
 
@@ -281,6 +371,7 @@ class Scan:
                 await self._read_backward(cursor, rows_max, prefetch)
             else:
                 await self._read_forward(cursor, rows_max, prefetch)
+            cursor.advance_late_rows(self.is_newest_first)
         # Old records were deleted during the scan, or the newest ones were lost in a power failure.
         except OffsetOutOfRange:
             cursor.cancel_prefetch()
@@ -364,7 +455,7 @@ class Scan:
         # ``rows`` is full and may have dropped older rows, so resume the scan at the oldest row that it kept.
         if len(rows) == rows_max:
             cursor.position = rows[0].offset
-            cursor.position_ms = rows[0].timestamp_ms
+            cursor.position_ms = rows[0].merge_ms
         cursor.rows.extend(reversed(rows))
 
     def _start_of_backward_range(self, cursor: _PartitionCursor, rows_max: int) -> int:
@@ -453,6 +544,7 @@ class Scan:
             rows_max=rows_max,
             newest=self.is_newest_first,
             last_stable_offset=self._last_stable_offsets[cursor.view.index] if self._show_aborted else None,
+            now_ms=self._cluster.runtime.wall_ms(),
         )
         return await asyncio.get_running_loop().run_in_executor(self._executor, search)
 

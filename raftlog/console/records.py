@@ -2,7 +2,8 @@
 
 Responses are streams of JSON lines. This lets the page show results while the search is running, and stops
 the search when the page is closed. The server remembers recent searches and their positions. The first line
-of a response contains the search's id, and a request with ``next=<id>`` resumes that search.
+of a response contains the search's id, and a request with ``next=<id>`` resumes that search. The page says
+how much it has received, because the end of an aborted response is lost.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from aiohttp import web
 
 from raftlog.api.extension import READ_UNCOMMITTED, OffsetFinder, cluster_of, window_results
 from raftlog.console.listing import bool_param, int_param, parse_number
-from raftlog.console.record_follow import follow
+from raftlog.console.record_follow import Follower
 from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
 from raftlog.console.record_scan import Scan
 from raftlog.console.site import SITE, Site, json_response
@@ -29,7 +30,6 @@ from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.api.extension import PartitionView, TopicView
-    from raftlog.console.record_rows import Row
     from raftlog.record.types import Record
 
 DEFAULT_PAGE_SIZE: Final = 50
@@ -62,45 +62,52 @@ async def records(request: web.Request) -> web.StreamResponse:
     - count: The number of rows to return.
     - follow=1: Stream new records indefinitely.
     - next: The id of an earlier search to resume.
+    - received: With ``next``, the number of rows that the page has received from the search so far. For a
+      live view, this is the number of the last update.
     """
     site = request.app[SITE]
-    query = request.query
     count = min(int_param(request, "count", DEFAULT_PAGE_SIZE), ROWS_MAX)
 
-    scan_id = query.get("next", "")
+    received = None
+    scan_id = request.query.get("next", "")
     if scan_id:
+        received = parse_number(request.query.get("received", ""), "received")
         scan = site.scans.pop(scan_id, None)
         if scan is None:
             raise ConfigError("this search has expired and cannot be resumed: start it again")
     else:
-        views = await _partitions(site, query)
-        record_filter = _filter(query)
-        show_aborted = bool_param(request, "hidden")
-        cluster = cluster_of(site.log)
-        begin = query.get("from", "end")
-        if bool_param(request, "follow"):
-            updates = follow(cluster, views, record_filter, show_aborted, _SEARCH_EXECUTOR)
-            return await _stream(request, _follow_lines(updates))
-
-        order = query.get("order", "newest" if begin == "end" else "oldest")
-        if order not in ("newest", "oldest"):
-            raise ConfigError(f"order must be newest or oldest, got {order!r}")
-        scan = Scan(
-            cluster,
-            record_filter,
-            newest=order == "newest",
-            show_aborted=show_aborted,
-            executor=_SEARCH_EXECUTOR,
-        )
-        offset, time_ms = _parse_start(begin)
-        await scan.begin(views, offset, time_ms)
+        scan = await _new_scan(request)
         scan_id = secrets.token_urlsafe(9)
 
     _remember_scan(site, scan_id, scan)
-    return await _stream(request, _search_lines(scan, scan_id, count))
+    if isinstance(scan, Follower):
+        return await _stream(request, _follow_lines(site, scan, scan_id, received))
+    return await _stream(request, _search_lines(scan, scan_id, count, received or 0))
 
 
-def _remember_scan(site: Site, scan_id: str, scan: Scan) -> None:
+async def _new_scan(request: web.Request) -> Scan | Follower:
+    site = request.app[SITE]
+    query = request.query
+    views = await _partitions(site, query)
+    record_filter = _filter(query)
+    show_aborted = bool_param(request, "hidden")
+    cluster = cluster_of(site.log)
+    if bool_param(request, "follow"):
+        return Follower(cluster, views, record_filter, show_aborted, _SEARCH_EXECUTOR)
+
+    begin = query.get("from", "end")
+    order = query.get("order", "newest" if begin == "end" else "oldest")
+    if order not in ("newest", "oldest"):
+        raise ConfigError(f"order must be newest or oldest, got {order!r}")
+    scan = Scan(
+        cluster, record_filter, newest=order == "newest", show_aborted=show_aborted, executor=_SEARCH_EXECUTOR
+    )
+    offset, time_ms = _parse_start(begin)
+    await scan.begin(views, offset, time_ms)
+    return scan
+
+
+def _remember_scan(site: Site, scan_id: str, scan: Scan | Follower) -> None:
     """Keep a scan so that it can be resumed, and forget the least recently used ones beyond SCANS_MAX.
 
     The caller removes a scan to resume it and inserts it again here, so the first key is the least recently
@@ -178,12 +185,16 @@ def _json_line(content: dict[str, Any]) -> bytes:
     return msgspec.json.encode(content) + b"\n"
 
 
-async def _search_lines(scan: Scan, scan_id: str, count: int) -> AsyncGenerator[dict[str, Any]]:
+async def _search_lines(
+    scan: Scan, scan_id: str, count: int, received: int
+) -> AsyncGenerator[dict[str, Any]]:
     """Yield the next rows of a search, together with progress reports."""
     loop = asyncio.get_running_loop()
     # The page may resume the search before the server has noticed that the previous request was aborted.
     async with scan.lock:
-        yield {"next": scan_id, "total": scan.total_offsets, "looked_at": scan.offsets_scanned}
+        scan.resume_after(received)
+        omitted = {"unavailable": scan.unavailable, "held_back": scan.held_back}
+        yield {"next": scan_id, "total": scan.total_offsets, "looked_at": scan.offsets_scanned} | omitted
         reported_at = loop.time()
         unsent = []
         async with aclosing(scan.rows(count)) as pieces:
@@ -197,13 +208,20 @@ async def _search_lines(scan: Scan, scan_id: str, count: int) -> AsyncGenerator[
         yield {"rows": unsent, "looked_at": scan.offsets_scanned, "end": scan.is_at_end}
 
 
-async def _follow_lines(updates: AsyncGenerator[tuple[list[Row], int]]) -> AsyncGenerator[dict[str, Any]]:
-    """Yield newly written rows, together with the total number of offsets scanned so far."""
-    offsets_scanned = 0
-    async with aclosing(updates):
-        async for rows, scanned in updates:
-            offsets_scanned += scanned
-            yield {"rows": rows, "looked_at": offsets_scanned}
+async def _follow_lines(
+    site: Site, follower: Follower, scan_id: str, received: int | None
+) -> AsyncGenerator[dict[str, Any]]:
+    """Yield the updates of a live view, each with what the view cannot show at the moment."""
+    async with aclosing(follower.updates(received)) as updates:
+        async for update in updates:
+            topic = (await site.latest_sample()).topics.get(follower.views[0].topic)
+            followed = {view.index for view in follower.views}
+            partitions = [each for each in topic.partitions if each.index in followed] if topic else []
+            yield msgspec.structs.asdict(update) | {
+                "next": scan_id,
+                "unavailable": [each.index for each in partitions if each.leader is None],
+                "held_back": 0 if follower.shows_aborted else sum(each.held_back for each in partitions),
+            }
 
 
 # -- parameters ----------------------------------------------------------------------------------------------

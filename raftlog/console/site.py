@@ -18,6 +18,7 @@ from raftlog.util.units import format_size
 if TYPE_CHECKING:
     from raftlog import aio
     from raftlog.console.deployment_watcher import DeploymentWatcher
+    from raftlog.console.record_follow import Follower
     from raftlog.console.record_scan import Scan
     from raftlog.console.sampler import Sample, Sampler
 
@@ -33,7 +34,7 @@ class Site:
         deployments: Fetches the status of deployments. It is None if the console was started with a user's
             login, or has no access to Ray.
         response_cache: A short-lived cache of broker responses.
-        scans: The record searches that can be resumed, by id.
+        scans: The record searches and live views that can be resumed, by id.
         streams: The tasks that are streaming responses, which may never end. They are cancelled when the
             console is closed.
     """
@@ -43,7 +44,7 @@ class Site:
     may_write: bool
     deployments: DeploymentWatcher | None
     response_cache: ResponseCache = field(default_factory=ResponseCache)
-    scans: dict[str, Scan] = field(default_factory=dict)
+    scans: dict[str, Scan | Follower] = field(default_factory=dict)
     streams: set[asyncio.Task[Any] | None] = field(default_factory=set)
 
     @property

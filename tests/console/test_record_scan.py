@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.console import record_scan
 from raftlog.console.record_rows import Row
 from raftlog.console.record_scan import Scan
-from raftlog.net.rpc import OFFSET_EARLIEST, PartitionRow
+from raftlog.net.rpc import OFFSET_EARLIEST, OffsetAnswer, PartitionRow
 from raftlog.record.batch import BatchHeader, stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import BATCH, encode_frame
@@ -151,8 +152,10 @@ class FakeCompactedLog:
             offset += count + random.choice((0, 0, 0, 10_000))
         self.end = offset
 
-    async def find_each(self, views: list[PartitionView], timestamp_ms: int) -> list[int]:
-        return [0 if timestamp_ms == OFFSET_EARLIEST else self.end] * len(views)
+    async def find_available(self, views: list[PartitionView], timestamp_ms: int) -> dict[Any, OffsetAnswer]:
+        return dict.fromkeys(
+            views, OffsetAnswer(None, 0 if timestamp_ms == OFFSET_EARLIEST else self.end, -1)
+        )
 
     async def read_at(self, view: PartitionView, offset: int, bytes_max: int) -> tuple[memoryview, Any]:
         self.fetches += 1
@@ -170,10 +173,11 @@ class FakeCompactedLog:
 def test_offset_gaps_are_skipped_in_few_fetches(newest: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_scan, "SEARCH_BYTES", 4_000)
     view = PartitionView("t", b"", 0, PartitionRow([]))
+    client = SimpleNamespace(runtime=SimpleNamespace(wall_ms=lambda: 0))
 
     async def scan_all(log: FakeCompactedLog, wanted: Filter) -> list[int]:
         with ThreadPoolExecutor(1) as searcher:
-            scan = Scan(None, wanted, newest, False, searcher)  # type: ignore[arg-type]
+            scan = Scan(client, wanted, newest, False, searcher)  # type: ignore[arg-type]
             scan._committed_offset_finder = scan._uncommitted_offset_finder = log  # type: ignore[assignment]
             await scan.begin([view], None, None)
             found = []

@@ -15,10 +15,14 @@ import pytest
 from waiting import PATIENCE_S
 
 import raftlog
-from raftlog.console import records, server
+from raftlog.console import server
+from raftlog.console.record_follow import Follower, Update
 from raftlog.testing import LocalCluster
 from tests.console.console_kit import Browser
 
+DAY_MS = 86_400_000
+BASE_MS = 1_700_000_000_000
+"""The time of the ordinary records in the tests of timestamps."""
 VALUES = {
     b"markup": b"<script>alert(1)</script>",
     b"invalid": b"caf\xe9",
@@ -89,9 +93,77 @@ def test_search_resumes_where_it_stopped(browser: Browser, topic: str) -> None:
     first = lines(browser, topic=topic, count=4, **{"from": 1})
     assert [row["offset"] for line in first for row in line.get("rows", ())] == [1, 2, 3, 4]
     assert (first[0]["total"], first[-1]["end"]) == (5, False)
-    second = lines(browser, next=first[0]["next"])
+    second = lines(browser, next=first[0]["next"], received=4)
     assert [row["offset"] for line in second for row in line.get("rows", ())] == [5]
     assert second[-1] == {"rows": second[-1]["rows"], "looked_at": 5, "end": True}
+
+
+@pytest.mark.parametrize("begin", ["start", "end"])
+def test_rows_of_an_aborted_response_are_returned_again(
+    cluster: LocalCluster, browser: Browser, begin: str
+) -> None:
+    topic = f"aborted-{begin}"
+    cluster.log.create_topic(topic, partitions=3)
+    with cluster.log.producer() as producer:
+        for number in range(60):
+            producer.send(
+                topic,
+                b"needle" if number % 2 else b"hay",
+                partition=number % 3,
+                timestamp_ms=BASE_MS + number,
+            )
+    query = {"topic": topic, "search": "needle", "from": begin}
+    whole = rows(browser, **query)
+    assert len(whole) == 30
+
+    search = lines(browser, **query)[0]["next"]
+    # The first response has reached the end, but the page has received only seven of its rows.
+    assert rows(browser, next=search, received=7, count=5) == whole[7:12]
+    assert rows(browser, next=search, received=7) == whole[7:]
+    assert "start it again" in lines(browser, next=search, received=31)[-1]["error"]
+
+
+def write_in_turns(cluster: LocalCluster, topic: str, odd_times: list[int], *, odd_first: bool) -> None:
+    """Write 200 records to each of two partitions, and records with odd timestamps to partition 0."""
+    cluster.log.create_topic(topic, partitions=2)
+    ordinary = [(b"ordinary", number % 2, BASE_MS + number) for number in range(400)]
+    odd = [(b"odd", 0, time_ms) for time_ms in odd_times]
+    with cluster.log.producer() as producer:
+        for value, partition, time_ms in odd + ordinary if odd_first else ordinary + odd:
+            producer.send(topic, value, partition=partition, timestamp_ms=time_ms)
+
+
+@pytest.mark.parametrize(
+    ("begin", "odd_ms"),
+    [("end", BASE_MS - DAY_MS), ("end", -1), ("start", BASE_MS + DAY_MS), ("start", BASE_MS * 1000)],
+)
+def test_one_odd_timestamp_hides_nothing(
+    cluster: LocalCluster, browser: Browser, begin: str, odd_ms: int
+) -> None:
+    topic = f"odd-{begin}{odd_ms}"
+    write_in_turns(cluster, topic, [odd_ms], odd_first=begin == "start")
+    shown = rows(browser, topic=topic, **{"from": begin})
+    times = [row["timestamp_ms"] - BASE_MS for row in shown if row["value"]["text"] == "ordinary"]
+    assert times == (list(range(49)) if begin == "start" else list(range(399, 350, -1)))
+
+
+def test_a_backfilled_partition_takes_turns_with_the_others(cluster: LocalCluster, browser: Browser) -> None:
+    write_in_turns(
+        cluster, "backfilled", [BASE_MS - DAY_MS + number for number in range(300)], odd_first=False
+    )
+    first = lines(browser, topic="backfilled")
+    shown = [row for line in first for row in line.get("rows", ())]
+    assert [sum(row["partition"] == index for row in shown) for index in (0, 1)] == [20, 30]
+    shown += rows(browser, next=first[0]["next"], received=50, count=1000)
+    assert len({(row["partition"], row["offset"]) for row in shown}) == len(shown) == 700
+
+
+def test_a_match_deep_in_a_value_is_returned_as_an_excerpt(cluster: LocalCluster, browser: Browser) -> None:
+    cluster.log.create_topic("deep")
+    with cluster.log.producer() as producer:
+        producer.send("deep", ("ä" * 50_000 + "-needle" + "ö" * 1000).encode())
+    (row,) = rows(browser, topic="deep", search="needle")
+    assert row["value"]["excerpt"]["text"].startswith("ä" * 11 + "-needleöö")
 
 
 def test_search_finds_keys_text_and_times(browser: Browser, topic: str) -> None:
@@ -123,7 +195,7 @@ def test_the_list_of_partitions_may_contain_spaces(cluster: LocalCluster, browse
         ("topic=odd&from=-1", 400),
         ("topic=odd&count=many", 400),
         ("topic=odd&search=hex:0", 400),
-        ("next=unknown", 400),
+        ("next=unknown&received=0", 400),
     ],
 )
 def test_wrong_parameters_are_refused(browser: Browser, topic: str, query: str, status: int) -> None:
@@ -161,15 +233,15 @@ def test_reading_ends_when_the_page_is_closed(
 ) -> None:
     ended = threading.Event()
 
-    async def follow(*_: Any) -> AsyncGenerator[tuple[list[Any], int]]:
+    async def follow(*_: Any) -> AsyncGenerator[Update]:
         try:
             while True:
-                yield [], 0
+                yield Update(0)
                 await asyncio.sleep(0)
         finally:
             ended.set()
 
-    monkeypatch.setattr(records, "follow", follow)
+    monkeypatch.setattr(Follower, "updates", follow)
     with following(browser, topic=topic) as answer:
         next(answer)
         assert not ended.is_set()
@@ -198,7 +270,7 @@ def test_records_deleted_meanwhile_are_skipped(cluster: LocalCluster, browser: B
             producer.send(name, b"%d" % number).result(PATIENCE_S)
     first = lines(browser, topic=name, count=10, **{"from": begin})
     cluster.log.delete_records(name, {(name, 0): 15})
-    rest = lines(browser, next=first[0]["next"], count=50)
+    rest = lines(browser, next=first[0]["next"], received=10, count=50)
     offsets = [row["offset"] for line in rest for row in line.get("rows", ())]
     assert offsets == (list(range(15, 30)) if begin == "start" else [19, 18, 17, 16, 15])
     assert rest[-1]["end"]

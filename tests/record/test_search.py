@@ -4,6 +4,8 @@ whole.
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from raftlog.errors import ConfigError
@@ -31,6 +33,18 @@ from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
 )
 def test_text_is_found_in_smart_case(pattern: str, text: str, found: bool) -> None:
     assert Pattern(pattern).is_in(text.encode()) is found
+
+
+@pytest.mark.parametrize("pattern", ["Müller", "müller", "東京", "ärger", "🙂", '"so"', "C:\\new", "a\nb"])
+def test_text_is_found_although_json_has_escaped_it(pattern: str) -> None:
+    value = json.dumps({"note": 'Müller in 東京, ÄRGER 🙂 "so" C:\\new a\nb'}).encode()
+    assert Pattern(pattern).is_in(value)
+    assert not Pattern(pattern + "é").is_in(value)
+
+
+def test_the_escapes_of_other_json_encoders_are_found() -> None:
+    assert Pattern("<ü/").find(rb'"\u003C\u00FC\/"') == 1
+    assert not Pattern("Über").is_in(rb'"\u00fcber"')
 
 
 def test_byte_patterns_match_exactly() -> None:

@@ -8,6 +8,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from datetime import UTC, datetime, timedelta
+from math import inf
 from typing import Any, Final, TypeAlias
 
 from raftlog.client.cluster.arguments import is_offset
@@ -48,6 +49,8 @@ LookupResults: TypeAlias = dict[PartitionView, int | RaftlogError]
 Report: TypeAlias = Callable[[LookupResults], Awaitable[None]]
 
 LOOKUP_TIMEOUT_S: Final = 30.0
+LEADER_WAIT_S: Final = 2.0
+"""How long :meth:`OffsetFinder.find_available` waits for a partition to get a leader."""
 RESETS: Final = {"earliest": OFFSET_EARLIEST, "latest": OFFSET_LATEST, "none": None}
 ISOLATIONS: Final = {"read_committed": READ_COMMITTED, "read_uncommitted": READ_UNCOMMITTED}
 UNKNOWN_TERM: Final = -1
@@ -108,18 +111,38 @@ class OffsetFinder:
             offsets.append(offset)
         return offsets
 
+    async def find_available(
+        self, views: Iterable[PartitionView], timestamp_ms: int
+    ) -> dict[PartitionView, OffsetAnswer]:
+        """Return the leaders' responses to a lookup, and omit the partitions that are unavailable.
+
+        This is for displays, which should show what is known during an outage instead of waiting for its end.
+
+        Raises:
+            RaftlogError: A lookup failed for another reason than an outage.
+        """
+        responses: dict[PartitionView, OffsetAnswer] = {}
+        results = await self.find_all(views, timestamp_ms, responses=responses, leader_wait_s=LEADER_WAIT_S)
+        for result in results.values():
+            if isinstance(result, RaftlogError) and not is_retriable(result):
+                raise result
+        return responses
+
     async def find_all(
         self,
         views: Iterable[PartitionView],
         timestamp_ms: int,
         report: Report | None = None,
         responses: dict[PartitionView, OffsetAnswer] | None = None,
+        *,
+        leader_wait_s: float = inf,
     ) -> LookupResults:
         """Look up offsets like :meth:`find_each`, but return each partition's error instead of raising it.
 
         Args:
             report: If given, also receives each result once, as soon as it arrives. It must not raise.
             responses: See :meth:`find_each`.
+            leader_wait_s: How long to wait for a partition's leader, if that is less than the timeout.
         """
         results: LookupResults = {}
 
@@ -137,6 +160,7 @@ class OffsetFinder:
                 tasks=tasks,
                 report=collect,
                 responses={} if responses is None else responses,
+                leader_wait_s=min(leader_wait_s, self._timeout),
             )
             await lookup.query_leaders(list(dict.fromkeys(views)))
         return results
@@ -220,7 +244,7 @@ class _Lookup:
         cluster, isolation, timestamp_ms, timeout: See :class:`OffsetFinder`.
         tasks: The task group for the requests. The lookup is complete when all of its tasks are.
         report: Receives the results as they arrive.
-        responses: See :meth:`OffsetFinder.find_each`.
+        responses, leader_wait_s: See :meth:`OffsetFinder.find_all`.
     """
 
     def __init__(
@@ -232,16 +256,18 @@ class _Lookup:
         tasks: asyncio.TaskGroup,
         report: Report,
         responses: dict[PartitionView, OffsetAnswer],
+        leader_wait_s: float,
     ) -> None:
         self._cluster = cluster
         self._isolation = isolation
         self._timestamp_ms = timestamp_ms
-        self._timeout = timeout
+        self._leader_wait_s = leader_wait_s
         self._tasks = tasks
         self._report = report
         self._responses = responses
         self._loop = asyncio.get_running_loop()
         self._deadline = self._loop.time() + timeout
+        self._leader_deadline = self._loop.time() + leader_wait_s
 
     async def query_leaders(self, views: Iterable[PartitionView], attempt: int = 1) -> None:
         """Query the connected leaders now, and each other leader as soon as it is found."""
@@ -268,11 +294,12 @@ class _Lookup:
     ) -> None:
         """Remove each search as it ends, and query the leader that it has found or report its error."""
         while leader_searches:
-            left_s = max(self._deadline - self._loop.time(), 0)
+            left_s = max(self._leader_deadline - self._loop.time(), 0)
             done, _ = await asyncio.wait(leader_searches, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
             if not done:
+                views = leader_searches.values()
                 await self._report(
-                    {view: self._cluster.no_leader(view, self._timeout) for view in leader_searches.values()}
+                    {view: self._cluster.no_leader(view, self._leader_wait_s) for view in views}
                 )
                 return
 

@@ -45,13 +45,20 @@ function mark(text, marked) {
 }
 
 /**
- * Returns the regular expression for highlighting a search. As on the server, an all-lowercase search ignores case.
+ * Returns the regular expression for highlighting a search. As on the server, an all-lowercase search ignores case,
+ * and a character also matches its JSON escape.
  */
 export function markerOf(search) {
   if (!search || search.startsWith("hex:")) return null;
   const text = search.replace(/^text:/, "");
-  const escaped = text.replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&");
-  return escaped ? new RegExp(escaped, text === text.toLowerCase() ? "giu" : "gu") : null;
+  const ignoresCase = text === text.toLowerCase();
+  const literal = (some) => some.replace(/[\\^$.*+?()[\]{}|/]/g, "\\$&");
+  const unicodeEscape = (some) => some.replace(/[^]/g, (unit) => `\\u${unit.charCodeAt(0).toString(16).padStart(4, "0")}`);
+  const spellings = (character) => {
+    const escapes = [JSON.stringify(character).slice(1, -1), unicodeEscape(character), ignoresCase && unicodeEscape(character.toUpperCase())];
+    return `(?:${[...new Set([...escapes, character].filter(Boolean))].map(literal).join("|")})`;
+  };
+  return text ? new RegExp(Array.from(text, spellings).join(""), ignoresCase ? "giu" : "gu") : null;
 }
 
 /** Returns the bytes of a { text } or { bytes } object from the server. `bytes` is base64-encoded. */

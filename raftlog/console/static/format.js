@@ -25,6 +25,12 @@ export function amount(number) {
 /** Formats a count with its noun, such as "1 topic" or "2 topics". */
 export const counted = (number, what) => `${amount(number)} ${what}${number === 1 ? "" : "s"}`;
 
+/** Names partitions that are offline, such as "partition 2, which has no leader". */
+export function withoutLeader(partitions) {
+  if (partitions.length === 1) return `partition ${partitions[0]}, which has no leader`;
+  return `partitions ${partitions.slice(0, 10).join(", ")}${partitions.length > 10 ? ` and ${count(partitions.length - 10)} more` : ""}, which have no leader`;
+}
+
 /**
  * Formats a number in the largest unit that fits, with one decimal below 10. Must match `about_size` and
  * `about_span` in raftlog/util/units.py.

@@ -1,13 +1,13 @@
 // Renders one record: its row in the list, and its details when the row is expanded.
 
 import { bytesOf, hexLines, hexOf, readable, tree, visible } from "./content.js";
+import { button } from "./controls.js";
 import { h, update } from "./dom.js";
 import { bytes, count, zoneAt } from "./format.js";
 import { parseJson } from "./json.js";
 import { patternOf, sendButtons } from "./send.js";
 
 const LINE = 300;
-const BEFORE_MATCH = 24;
 const TEXT_AT_ONCE = 100_000;
 const HEX_AT_ONCE = 16_384;
 const KINDS = {
@@ -62,15 +62,14 @@ export function recordRow(page, row, isNew) {
   return h("li", { class: isNew ? "new" : null }, opener, detail);
 }
 
-const isRecord = (row) => !["commit", "abort", "unreadable"].includes(row.kind);
+export const isRecord = (row) => !["commit", "abort", "unreadable"].includes(row.kind);
 
 /** Renders a key or value on one line. Shows its beginning, or the first search match if that comes later. */
 export function line(data, marked) {
   if (data.size === 0) return h("span", { class: "none" }, "empty");
+  if (data.excerpt) return ["… ", line(data.excerpt, marked)];
   if (data.text === undefined) return h("span", { class: "hex" }, readable(bytesOf(data).subarray(0, LINE)));
-  const place = marked ? data.text.search(marked) : 0;
-  const from = place > BEFORE_MATCH * 2 ? place - BEFORE_MATCH : 0;
-  return h("bdi", {}, from > 0 && "… ", visible(data.text.slice(from, from + LINE).replace(/\s+/g, " "), marked));
+  return h("bdi", {}, visible(data.text.slice(0, LINE).replace(/\s+/g, " "), marked));
 }
 
 // -- an open record ------------------------------------------------------------------------------------------
@@ -99,6 +98,7 @@ async function fill(page, row, detail) {
     detail,
     KINDS[row.kind] && h("p", { class: "muted" }, `${KINDS[row.kind][1]}.`),
     h("div", { class: "tools" }, factsLine(facts), !row.kind && sendButtons(page, row, shown)),
+    row.value?.is_cut && row.value.excerpt && h("section", {}, h("h3", {}, "First match"), h("p", { class: "long" }, line(row.value, page.marked), row.value.excerpt.is_cut && " …")),
     shown.windows && part({ marked: page.marked }, row, "windows", "Open windows", shown.windows),
     isRecord(row) && (shown.value ? part(page, row, "value", shown.windows ? "Stored value" : "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
     shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Filter by this key")),
@@ -110,11 +110,30 @@ async function fill(page, row, detail) {
 /** Renders a list of [name, value] pairs on one line. */
 export const factsLine = (facts) => h("dl", { class: "facts-line" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 
-export const headerList = (headers = []) =>
-  headers.length > 0 && h("section", {}, h("h3", {}, "Headers"), h("dl", { class: "headers" }, headers.map(([name, value]) => [
+/** Renders a record's headers, with their values as text or as bytes. */
+export function headerList(headers = []) {
+  if (!headers.length) return null;
+  const list = (asBytes) => h("dl", { class: "headers" }, headers.map(([name, value]) => [
     h("dt", {}, visible(name)),
-    h("dd", {}, value ? (value.text === undefined ? hexOf(bytesOf(value)) : h("bdi", {}, visible(value.text))) : h("span", { class: "none" }, "no value")),
-  ])));
+    h("dd", {}, !value?.size ? h("span", { class: "none" }, value ? "empty" : "no value")
+      : asBytes || value.text === undefined ? h("code", {}, hexOf(bytesOf(value)).replace(/..(?!$)/g, "$& "))
+      : h("bdi", {}, visible(value.text))),
+  ]));
+  const content = h("div");
+  return h("section", {}, h("div", { class: "bar" }, h("h3", {}, "Headers"), choice("Headers", { Text: () => list(false), Bytes: () => list(true) }, content)), content);
+}
+
+/** Creates buttons that choose what `content` shows, and shows the first. `ways` maps labels to functions or to false. */
+function choice(title, ways, content) {
+  const names = Object.keys(ways).filter((way) => ways[way]);
+  const buttons = names.map((way) => button(way, () => show(way), { class: "small" }));
+  const show = (way) => {
+    content.replaceChildren(ways[way]());
+    buttons.forEach((each, at) => each.setAttribute("aria-pressed", `${names[at] === way}`));
+  };
+  show(names[0]);
+  return h("span", { class: "choice", role: "group", "aria-label": `${title} as` }, buttons);
+}
 
 function batchOf(batch) {
   const records = batch.records === 1 ? "1 record" : `${count(batch.records)} records`;
@@ -130,14 +149,7 @@ export function part(page, row, name, title, data, ...actions) {
     Text: data.text !== undefined && (() => textOf(data.text, page.marked)),
     Bytes: () => cut(bytesOf(data), HEX_AT_ONCE, (some) => h("pre", { class: "bytes" }, hexLines(some))),
   };
-  const names = Object.keys(ways).filter((way) => ways[way]);
   const content = h("div", { class: "value" });
-  const buttons = names.map((way) => h("button", { type: "button", class: "small", onclick: () => show(way) }, way));
-  const show = (way) => {
-    content.replaceChildren(ways[way]());
-    buttons.forEach((button, at) => button.setAttribute("aria-pressed", `${names[at] === way}`));
-  };
-  show(names[0]);
   const copy = async (event) => {
     const button = event.currentTarget;
     await navigator.clipboard.writeText(data.text ?? hexOf(bytesOf(data)));
@@ -151,7 +163,7 @@ export function part(page, row, name, title, data, ...actions) {
       "div",
       { class: "bar" },
       h("h3", {}, title),
-      h("span", { class: "choice", role: "group", "aria-label": `${title} as` }, buttons),
+      choice(title, ways, content),
       ...actions,
       !data.is_cut && h("button", { type: "button", class: "small", onclick: copy }, "Copy"),
       page.save && h("button", { type: "button", class: "small", onclick: () => page.save(row, name) }, `Save all ${bytes(data.size)}`),

@@ -87,8 +87,11 @@ export class List {
   /** Renders one page of rows with the pagination controls. `found` is the server's response. */
   table(found, settings) {
     const onsort = (sort) => this.change({ sort: sort === this.sort ? null : sort });
-    const shown = table({ ...settings, rows: found.rows, sort: this.query.sort, onsort });
-    return [shown, this.pages(found, settings.what)];
+    const empty = this.query.search ? `No ${settings.what} matches the search.` : settings.empty;
+    const shown = table({ ...settings, empty, rows: found.rows, sort: this.query.sort, onsort });
+    // `incomplete` says why the list may lack rows. Such a list must not claim to be empty.
+    const caveat = found.incomplete && h("p", { class: "unknown" }, found.incomplete);
+    return [caveat || null, (found.rows.length > 0 || !caveat) && shown, this.pages(found, settings.what)];
   }
 
   pages(found, what) {

@@ -29,7 +29,7 @@ export function open(view) {
       ),
       h("section", {}, h("header", {}, h("h2", {}, "Replicas"), list.search("Search replicas")), list.table(broker.replicas, {
         columns: COLUMNS, key: (each) => `${each.topic} ${each.partition}`, label: "Replicas", what: "replica",
-        empty: list.query.search ? "No replica matches the search." : "This broker has no topic replicas.",
+        empty: "This broker has no topic replicas.",
       })),
       h("section", {}, h("h2", {}, "Settings"), settings(broker)),
     );

@@ -23,7 +23,7 @@ export function open(view) {
         key: (each) => each.name,
         label: "Deployments",
         what: "deployment",
-        empty: list.query.search ? "No deployment matches the search." : ["This cluster has no deployments. To keep a program running, use ", inlineCommand("raftlog deploy NAME -- COMMAND"), "."],
+        empty: ["This cluster has no deployments. To keep a program running, use ", inlineCommand("raftlog deploy NAME -- COMMAND"), "."],
       }),
       copyable(`${shell.variables}raftlog deployments list`),
     );

@@ -18,7 +18,7 @@ export function open(view) {
         key: (group) => group.name,
         label: "Consumer groups",
         what: "group",
-        empty: list.query.search ? "No group matches the search." : "No consumer group has read anything yet.",
+        empty: "No consumer group has read anything yet.",
       }),
     );
   });

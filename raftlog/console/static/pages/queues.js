@@ -17,7 +17,7 @@ export function open(view) {
         key: (queue) => `${queue.topic} ${queue.group}`,
         label: "Task queues",
         what: "queue",
-        empty: list.query.search ? "No queue matches the search." : "No worker has taken tasks from a topic yet.",
+        empty: "No worker has taken tasks from a topic yet.",
       }),
     );
   });

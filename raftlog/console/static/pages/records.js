@@ -2,10 +2,10 @@
 
 import { download, lines } from "../api.js";
 import { markerOf } from "../content.js";
-import { button, command, shell } from "../controls.js";
+import { button, command, link, shell } from "../controls.js";
 import { h, update } from "../dom.js";
-import { count, counted } from "../format.js";
-import { heads, keyWidth, recordRow } from "../record.js";
+import { count, counted, withoutLeader } from "../format.js";
+import { heads, isRecord, keyWidth, recordRow } from "../record.js";
 import { sendRecord } from "../send.js";
 
 const PAGE = 50;
@@ -68,6 +68,7 @@ class Page {
     this.ranges = new Map();
     this.status = h("p", { role: "status", class: "search-status" });
     this.bar = h("progress", { max: 1, value: 0, "aria-label": "Search progress", hidden: true });
+    this.omitted = h("div", { class: "omitted" });
     this.shell = h("div", { class: "shell" });
     this.rows = h("ol", { class: "records", "aria-label": `Records of ${topic}`, onkeydown: move });
     this.list = h("div", { class: "list" }, heads(), this.rows);
@@ -121,6 +122,7 @@ class Page {
       h("header", {}, h("h1", {}, `Records of ${this.topic}`), h("a", { class: "button", href: "/records" }, "Switch topic"), button("Send a record…", () => sendRecord(this.view, this.topic, () => this.sent()))),
       form,
       h("div", { class: "found" }, this.status, this.bar),
+      this.omitted,
       this.shell,
       this.before,
       this.list,
@@ -171,7 +173,9 @@ class Page {
     update(this.before);
     update(this.after);
     update(this.shell);
-    if (from === "live") return this.follow(query);
+    update(this.omitted);
+    update(this.status, "Searching…");
+    if (from === "live") return this.follow({ ...query, follow: 1 }, { records: 0, shown: 0, open: new Map() });
     const begin = { newest: "end", oldest: "start", offset: at, time: `@${at}` }[from] ?? "end";
     this.page({ ...query, from: begin, count: PAGE }, this.after);
     return undefined;
@@ -181,19 +185,21 @@ class Page {
   async page(query, more) {
     const isAbove = more === this.before;
     const mine = this.searches;
-    let next = null;
+    let { next = null, received = 0 } = query;
     let isAtEnd = false;
     update(more);
     const isWhole = await this.read(query, (line) => {
       next = line.next ?? next;
       this.total = line.total ?? this.total;
       isAtEnd = line.end ?? isAtEnd;
+      received += line.rows?.length ?? 0;
+      if (line.unavailable) this.showOmitted(line);
       if (line.rows) this.add(line.rows, isAbove);
       if (line.looked_at !== undefined) this.progress(line.looked_at, isAtEnd);
     });
     if (this.view.signal.aborted || mine !== this.searches) return;
     if (next === null) return void update(this.status); // the search was rejected, so clear the previous search's status
-    const go = () => this.page({ next, count: PAGE }, more);
+    const go = () => this.page({ next, received, count: PAGE }, more);
     const say = isWhole ? `Load ${PAGE} ${isAbove ? "earlier records" : "more"}` : "Continue searching";
     if (!isAtEnd) update(more, h("button", { type: "button", onclick: go }, say));
     const { from, at, ...others } = this.wish;
@@ -239,28 +245,67 @@ class Page {
     this.bar.value = this.total ? lookedAt / this.total : 1;
     const what = rows === 1 ? "1 record" : `${count(rows)} records`;
     if (search || key) update(this.status, h("strong", {}, what), ` found, searched ${count(lookedAt)} of ${count(this.total)} offsets`);
-    else update(this.status, rows || !isAtEnd ? h("strong", {}, what) : "There are no records here.");
+    else if (rows || !isAtEnd) update(this.status, h("strong", {}, what));
+    else update(this.status, this.omitted.hasChildNodes() ? "No record can be shown now." : "There are no records here.");
   }
 
-  /** Shows new records as they arrive. */
-  async follow(query) {
-    update(this.status, h("strong", { class: "live" }, "Live"), " Waiting for new records");
+  /** Says which records the list lacks for now. */
+  showOmitted({ unavailable, held_back }) {
+    const transactions = h("a", { href: link("/transactions", { topic: this.topic }) }, "An open transaction");
+    update(
+      this.omitted,
+      unavailable.length > 0 && h("p", { class: "unknown" }, `This list lacks the records of ${withoutLeader(unavailable)}.`),
+      held_back > 0 && h("p", { class: "unknown" }, transactions, ` holds back committed records, within ${counted(held_back, "offset")}. To see them, choose “show aborted”.`),
+    );
+  }
+
+  /**
+   * Shows new records as they arrive. `live` is kept when the view is resumed: the numbers of new and of shown
+   * records, and the rows of open transactions by partition and producer.
+   */
+  async follow(query, live) {
+    const showStatus = () => update(
+      this.status,
+      h("strong", { class: "live" }, "Live"),
+      live.records ? [` ${counted(live.records, "new record")}`, live.shown < live.records && `, ${count(live.shown)} shown`] : " Waiting for new records",
+    );
     update(this.shell, command("raftlog consume --from end --follow --json", [this.topic], this.filters()));
     const mine = this.searches;
-    let seen = 0;
-    await this.read({ ...query, follow: 1 }, (line) => {
-      if (!line.rows.length) return;
-      seen += line.rows.length;
-      this.add(line.rows, true, true);
+    let resume = query;
+    await this.read(query, (line) => {
+      resume = { next: line.next, received: line.number };
+      live.records += line.records;
+      live.shown += line.rows.filter(isRecord).length;
+      const elements = this.add(line.rows, true, true);
+      line.rows.forEach((row, at) => {
+        const writer = `${row.partition} ${row.batch.producer_id}`;
+        if (row.kind === "open") live.open.set(writer, [...live.open.get(writer) ?? [], [row, elements[at]]].slice(-LIVE_MAX));
+      });
+      for (const marker of line.markers) this.endTransaction(live.open, marker);
       while (this.rows.childElementCount > LIVE_MAX) this.rows.lastChild.remove();
-      update(this.status, h("strong", { class: "live" }, "Live"), ` ${count(line.looked_at)} new records`, seen < line.looked_at && `, ${count(seen)} shown`);
+      this.showOmitted(line);
+      showStatus();
     });
-    const say = h("button", { type: "button", class: "small", onclick: () => this.search() }, "Resume");
+    const say = button("Resume", () => this.follow(resume, live), { class: "small" });
     if (!this.view.signal.aborted && mine === this.searches) update(this.status, "Stopped. ", say);
+  }
+
+  /** Redraws the open rows that a transaction marker commits or aborts, and removes them from `open`. */
+  endTransaction(open, [partition, offset, producer, isCommit]) {
+    const writer = `${partition} ${producer}`;
+    const rows = open.get(writer) ?? [];
+    while (rows.length && rows[0][0].offset < offset) {
+      const [row, element] = rows.shift();
+      const ended = recordRow(this, { ...row, kind: isCommit ? "" : "aborted" });
+      element.replaceWith(ended);
+      if (element.querySelector("[aria-expanded=true]")) ended.querySelector(".record").click();
+    }
+    if (!rows.length) open.delete(writer);
   }
 
   // -- rows ----------------------------------------------------------------------------------------------------
 
+  /** Adds rows to the list, and returns their elements. */
   add(rows, isAbove, isNew = false) {
     const made = rows.map((row) => {
       const range = this.ranges.get(row.partition) ?? [row.offset, row.offset];
@@ -269,10 +314,11 @@ class Page {
     });
     this.keyWidth = Math.min(Math.max(this.keyWidth, ...rows.map(keyWidth)), KEY_MAX);
     this.list.style.setProperty("--key", `${this.keyWidth}ch`);
-    if (isAbove) this.rows.prepend(...made.reverse());
+    if (isAbove) this.rows.prepend(...made.toReversed());
     else this.rows.append(...made);
     const surplus = this.rows.childElementCount - ROWS_MAX;
     for (let each = 0; each < surplus; each += 1) (isAbove ? this.rows.lastChild : this.rows.firstChild).remove();
+    return made;
   }
 
   filters() {

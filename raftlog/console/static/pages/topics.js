@@ -17,7 +17,7 @@ export function open(view) {
         key: (topic) => topic.name,
         label: "Topics",
         what: "topic",
-        empty: list.query.search ? "No topic matches the search." : "There are no topics yet.",
+        empty: "There are no topics yet.",
       }),
     );
   });
