@@ -23,7 +23,7 @@ from raftlog.client.cluster.cluster_client import (
     ClusterClient,
     partition_of,
 )
-from raftlog.client.cluster.coordinators import GROUPS_TOPIC
+from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.outages import ENDLESS_DELIVERY, inherits_deadline, is_outage, no_deadline
@@ -96,7 +96,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "ENDLESS_DELIVERY", "inherits_deadline", "is_outage", "no_deadline",
     # offsets and groups
     "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
-    "OFFSET_EARLIEST",
+    "TRANSACTIONS_TOPIC", "OFFSET_EARLIEST",
     "OFFSET_LATEST", "ReadEnds", "UNKNOWN_TERM", "translate_offsets",
     # reading frames
     "FetchPartition", "FetchRequest", "FetchResponse", "ArchivedVolumesRequest", "Fetcher",

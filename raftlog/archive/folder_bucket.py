@@ -133,8 +133,9 @@ class FolderBucket:
             publish(unfinished, path)
         except OSError as error:
             # Report the object's path. A disk-full error has no file name, and other errors name the
-            # temporary file.
-            error.filename = str(path)
+            # temporary file. An error without a number would lose its message if it had a file name.
+            if error.errno is not None:
+                error.filename = str(path)
             if isinstance(error, FileNotFoundError):  # The folder was removed during the write.
                 raise ArchiveUnavailable(
                     f"cannot write to the archive {self.url}: {error}", indeterminate=True

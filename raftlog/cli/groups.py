@@ -26,6 +26,7 @@ from raftlog.record.pipeline_layout import PipelineLayout, late_topic_of
 from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.time_status import LateRecords, explain_lateness
 from raftlog.util.times import parse_time
+from raftlog.util.totals import Total
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 
@@ -55,6 +56,7 @@ def list_groups(
     """List the consumer groups with their members, partitions and lag, and the state of their processors."""
     from raftlog.client.admin.groups import describe_consumer_groups
     from raftlog.client.admin.stages import by_pipeline, processor_state
+    from raftlog.client.admin.unknown import total_lag
 
     with connected(ctx, cluster) as log:
         if quiet:
@@ -88,7 +90,7 @@ def list_groups(
             group.state,
             str(sum(len(stage.members) for stage in stages)),
             str(sum(len(stage.offsets) for stage in stages)),
-            str(sum(stage.lag for stage in stages)),
+            total_lag(stages).format(),
             *([processor_state(stages) or "-"] if has_processors else []),
             # ``doubt`` is a label that warns that the lag may be wrong.
             group.doubt or (f"{len(stages)} stages" if len(stages) > 1 else ""),
@@ -105,16 +107,17 @@ def describe(
     """
     from msgspec.structs import asdict
 
+    from raftlog.client.admin.groups import describe_group_now
     from raftlog.client.admin.stages import describe_stages
 
     with connected(ctx, cluster) as log:
         # A pipeline's last step uses ``group`` itself, which comes first in the list. Each earlier stage,
         # which ends in a ``regroup``, has its own consumer group.
-        described = [log.describe_group(group)]
+        described = [describe_group_now(log, group)]
         for stage_group in PipelineLayout.find(group, log.topics()).stages:
             # A stage that has not started yet has no group.
             with suppress(UnknownGroup):
-                described.append(log.describe_group(stage_group))
+                described.append(describe_group_now(log, stage_group))
         late_counts = [
             None if as_json else _stored_late_records(log, description) for description in described
         ]
@@ -165,7 +168,7 @@ def _stage_figures(stage: StageRow) -> list[str]:
     return [
         str(stage.workers),
         *("-" if rate is None else f"{rate:,.0f}" for rate in rates),
-        f"{stage.lag:,}",
+        Total(stage.lag, stage.is_lag_complete).format("{:,}".format),
         "-" if stage.busy is None else f"{stage.busy:.0%}",
         "-" if stage.call_s is None else format_rounded_duration(stage.call_s),
         "-" if stage.batch_size is None else f"{stage.batch_size:,.0f}",
@@ -210,6 +213,8 @@ def _group_heading(group: GroupDescription) -> str:
     if group.doubt:
         if group.is_partial:
             basis = "it reads topics that you may not describe"
+        elif group.unavailable:
+            basis = "a partition has no leader"
         elif mirrored_topic(group.name):
             basis = "the table has the last known lag"
         else:
@@ -297,8 +302,8 @@ def _offsets_table(group: GroupDescription) -> Table:
             offset.topic,
             str(offset.partition),
             "-" if offset.committed is None else str(offset.committed),
-            str(offset.end),
-            str(offset.lag),
+            "?" if offset.end is None else str(offset.end),
+            "?" if offset.lag is None else str(offset.lag),
             _shorten_member_id(offset.member_id or "-"),
             metadata,
         )

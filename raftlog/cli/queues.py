@@ -17,6 +17,7 @@ from raftlog.cli.previews import confirm_and_apply
 from raftlog.cli.session import ClusterOption, JsonOption, connected, console, print_json, say
 from raftlog.cli.tables import Table
 from raftlog.errors import ConfigError
+from raftlog.util.totals import Total
 from raftlog.util.units import format_duration, format_rounded_duration
 from raftlog.util.visible import visible
 
@@ -52,8 +53,12 @@ def list_queues(
     as_json: JsonOption = False,
 ) -> None:
     """List the queues with their numbers of waiting, running and dead tasks, and of worker processes."""
+    from raftlog.client.admin.queues import survey_queues
+
     with connected(ctx, cluster) as log:
-        queues = log.describe_queues()
+        queues, unseen_topics = survey_queues(log)
+    if unseen_topics:
+        say(f"the list lacks any queues of these topics, which have no leader: {', '.join(unseen_topics)}")
     if quiet:
         print_names(sorted({queue.topic for queue in queues}))
         return
@@ -81,15 +86,25 @@ def list_queues(
         rows.add_row(
             queue.topic,
             queue.group,
-            str(queue.waiting),
-            str(queue.running),
-            str(queue.delayed),
-            str(queue.failed),
+            *(
+                _format_count(queue, count)
+                for count in (queue.waiting, queue.running, queue.delayed, queue.failed)
+            ),
             "?" if queue.dead is None else str(queue.dead),
-            "-" if queue.oldest_s is None else format_rounded_duration(queue.oldest_s),
-            str(len(queue.workers)),
+            _format_age(queue),
+            _format_count(queue, len(queue.workers)),
         )
     console().print(rows, markup=False)
+
+
+def _format_count(queue: QueueDescription, count: int) -> str:
+    return Total(count, not queue.unavailable).format()
+
+
+def _format_age(queue: QueueDescription) -> str:
+    if queue.unavailable:
+        return "?"
+    return "-" if queue.oldest_s is None else format_rounded_duration(queue.oldest_s)
 
 
 @app.command()
@@ -101,8 +116,10 @@ def describe(
     as_json: JsonOption = False,
 ) -> None:
     """Show a queue's failing tasks, settings and workers, and its tasks in each partition."""
+    from raftlog.client.admin.queues import describe_queue_now
+
     with connected(ctx, cluster) as log:
-        described = log.describe_queue(topic, group)
+        described = describe_queue_now(log, topic, group)
     if as_json:
         print_json(described)
     else:
@@ -131,11 +148,16 @@ def _print_queue(queue: QueueDescription) -> None:
 
     out = console()
     facts = [f"{queue.size:,} tasks are not finished"]
-    if queue.oldest_s is not None:
+    if queue.unavailable:
+        facts = [
+            f"[red]the tasks of {len(queue.unavailable)} partition(s) without a leader are unknown[/red]",
+            f"{queue.size:,} others are not finished",
+        ]
+    elif queue.oldest_s is not None:
         facts.append(f"the oldest is {format_rounded_duration(queue.oldest_s)} old")
     if queue.dead:
         facts.append(f"[yellow]{queue.dead:,} dead letter{'s' * (queue.dead > 1)}[/yellow]")
-    if not queue.workers:
+    if not queue.workers and not queue.unavailable:
         facts.append("no workers")
     name = f"queue [bold]{escape(queue.topic)}[/bold] of group {escape(queue.group)}"
     out.print(f"{name}: {', '.join(facts)}")
@@ -170,6 +192,8 @@ def _print_queue(queue: QueueDescription) -> None:
             partition.failed,
         )
         rows.add_row(*map(str, numbers))
+    for index in queue.unavailable:
+        rows.add_row(str(index), *"?" * (len(columns) - 1))
     out.print(rows, markup=False)
 
 

@@ -126,8 +126,8 @@ class StatusSnapshot:
         at: When the snapshot was taken, in seconds on the watcher's clock.
         cluster: The cluster and its brokers.
         topics: The topics and their partitions.
-        trouble: The error message if no broker responded. In that case, the other fields come from the last
-            successful snapshot.
+        trouble: The error message if no broker responded. In that case, the other fields have only the names
+            from the last successful snapshot.
         brokers: The rates since the previous snapshot, by broker id, for the brokers that responded both
             times. The first snapshot has None here.
         partitions: Records per second, by (topic, partition).
@@ -275,6 +275,8 @@ class Watcher:
         Raises:
             RaftlogError: No broker responded to the first poll.
         """
+        from raftlog.client.admin.unknown import cluster_without_brokers, topic_without_brokers
+
         before = self._take_snapshot()
         yield before
         while forever:
@@ -282,9 +284,9 @@ class Watcher:
             try:
                 now = self._take_snapshot()
             except RaftlogError as error:
-                yield StatusSnapshot(
-                    before.at, before.cluster, before.topics, trouble=format_error_for_shell(error)
-                )
+                cluster = cluster_without_brokers(before.cluster)
+                topics = list(map(topic_without_brokers, before.topics))
+                yield StatusSnapshot(before.at, cluster, topics, trouble=format_error_for_shell(error))
             else:
                 yield now.since(before)
                 before = now
@@ -384,15 +386,15 @@ def partitions_table(
 
     for topic in topics:
         for partition in topic.partitions:
+            figures = partition.term, partition.start_offset, partition.committed, partition.end_offset
+            term, *offsets = ("?" if partition.records is None else str(figure) for figure in figures)
             cells: list[Cell] = [
                 topic.name,
                 str(partition.index),
                 Styled("none", "red") if partition.leader is None else str(partition.leader),
-                str(partition.term),
+                term,
                 " ".join(map(str, partition.replicas)),
-                str(partition.start_offset),
-                str(partition.committed),
-                str(partition.end_offset),
+                *offsets,
                 Styled(" ".join(map(str, partition.lagging)), "yellow"),
             ]
             if record_rates is not None:
@@ -453,6 +455,8 @@ def _format_lag(replica: ReplicaDescription) -> str:
 
 def _format_dirty_ratio(partition: PartitionDescription) -> str:
     """Format the share of a compacted partition that was written since its last compaction."""
+    if partition.size_bytes is None:
+        return "?"
     size = partition.clean_bytes + partition.dirty_bytes
     return f"{partition.dirty_bytes / max(size, 1):.0%} of {format_rounded_size(size)}"
 
@@ -487,6 +491,8 @@ def _summary(snapshot: StatusSnapshot) -> str:
         counts += f", {sum(rate.bytes_in for rate in rates) / 1e6:.2f} MB/s in"
         counts += f", {sum(rate.bytes_out for rate in rates) / 1e6:.2f} MB/s out"
 
+    if offline := sum(partition.leader is None for partition in partitions):
+        counts += f", [red]{offline} without leader[/red]"
     if behind:
         return f"{counts}, [yellow]{behind} under-replicated[/yellow]"
     return f"{counts}, [green]none under-replicated[/green]"

@@ -34,6 +34,7 @@ from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, ZONED_TIMES_HELP, as_written, check_number, say_time
 from raftlog.errors import ConfigError
 from raftlog.util.times import parse_time
+from raftlog.util.totals import Total
 from raftlog.util.units import format_rounded_size, format_setting
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ def list_topics(
 ) -> None:
     """List the topics with their numbers of partitions, replicas and records.
 
-    On a terminal, or with --wide or --json, also show the size of one replica, the records per second over
+    On a terminal, or with --wide or --json, also show the size of one replica, the offsets per second over
     the last minute, and the lag of the groups that read the topic.
     """
     with connected(ctx, cluster) as log:
@@ -101,15 +102,23 @@ def _activity_json(activity: TopicActivity) -> dict[str, Any]:
 
     readers = activity.readers
     return msgspec.structs.asdict(activity.topic) | {
-        "size_bytes": _size(activity.topic),
+        "size_bytes": _size(activity.topic).exact,
         "records_per_s": activity.records_per_s,
-        "lag": None if readers is None else {reader.group: reader.lag for reader in readers},
-        "uncommitted": None if readers is None else [reader.group for reader in readers if reader.doubt],
+        "lag": None if readers is None else {reader.group: _lag(reader).exact for reader in readers},
+        "uncommitted": None
+        if readers is None
+        else [reader.group for reader in readers if "committed" in reader.doubt],
     }
 
 
-def _size(topic: TopicDescription) -> int:
-    return sum(partition.size_bytes for partition in topic.partitions)
+def _size(topic: TopicDescription) -> Total:
+    return Total.of(partition.size_bytes for partition in topic.partitions)
+
+
+def _lag(reader: Reader) -> Total:
+    from raftlog.client.admin.descriptions import LAG_UNKNOWN
+
+    return Total(reader.lag, reader.doubt != LAG_UNKNOWN)
 
 
 def topics_table(topics: list[TopicDescription], activities: list[TopicActivity] | None = None) -> Table:
@@ -120,13 +129,13 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
     """
     headers = ["topic", "partitions", "replicas", "records", "under-replicated"]
     if activities is not None:
-        headers += ["size", "records/s", "lag"]
+        headers += ["size", "offsets/s", "lag"]
     # On a narrow terminal, the columns in ``names`` may wrap, and those in ``optional`` may be dropped.
     rows = Table(
         *headers,
-        right=frozenset({"partitions", "records", "size", "records/s"}),
+        right=frozenset({"partitions", "records", "size", "offsets/s"}),
         names=("lag", "topic"),
-        optional=("replicas", "under-replicated", "partitions", "size", "records/s"),
+        optional=("replicas", "under-replicated", "partitions", "size", "offsets/s"),
     )
 
     for number, topic in enumerate(topics):
@@ -138,7 +147,7 @@ def topics_table(topics: list[TopicDescription], activities: list[TopicActivity]
             topic.name,
             str(len(topic.partitions)),
             replicas,
-            str(sum(partition.records for partition in topic.partitions)),
+            Total.of(partition.records for partition in topic.partitions).format(),
             str(under_replicated or ""),
             *([] if activities is None else _activity_cells(activities[number])),
         )
@@ -149,7 +158,7 @@ def _activity_cells(activity: TopicActivity) -> list[str]:
     rate = activity.records_per_s
     readers = activity.readers
     return [
-        format_rounded_size(_size(activity.topic)),
+        _size(activity.topic).format(format_rounded_size),
         "?" if rate is None else f"{rate:,.1f}",
         "?" if readers is None else _format_lags(readers),
     ]
@@ -158,7 +167,8 @@ def _activity_cells(activity: TopicActivity) -> list[str]:
 def _format_lags(readers: Sequence[Reader]) -> str:
     """List the first few of a topic's consumer groups, which are those with the largest lag."""
     parts = [
-        f"{reader.group} {reader.lag:,}" + (f" ({reader.doubt})" if reader.doubt else "")
+        f"{reader.group} {_lag(reader).format('{:,}'.format)}"
+        + (f" ({reader.doubt})" if reader.doubt else "")
         for reader in readers[:GROUPS_SHOWN]
     ]
     if len(readers) > GROUPS_SHOWN:

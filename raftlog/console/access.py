@@ -38,6 +38,7 @@ async def access(request: web.Request) -> web.Response:
     """Return one page of the users, permissions or quotas, together with the total number of each."""
     site = request.app[SITE]
     kind = request.match_info["kind"]
+    await site.require_leaders()
     security = await site.response_cache.get("security", CACHE_TTL_S, site.log.describe_security)
 
     if kind == "users":

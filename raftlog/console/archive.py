@@ -12,6 +12,8 @@ from aiohttp import web
 
 from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
 from raftlog.client.admin.health import archive_problems, knows_cut, unsaved_s
+from raftlog.console.replicas import broker_state
+from raftlog.console.sampler import Sample
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConnectionLost
 from raftlog.util.visible import redact_address
@@ -25,6 +27,7 @@ CACHE_TTL_S: Final = 1.5
 async def archive(request: web.Request) -> web.Response:
     """Return the state of the archive. ``url`` is None if the cluster has no archive."""
     site = request.app[SITE]
+    await site.require_leaders()
     sample = await site.latest_sample()
     cluster = sample.cluster
 
@@ -50,7 +53,7 @@ async def archive(request: web.Request) -> web.Response:
             # These topics acknowledge a write only once it is in the archive.
             "waiting_topics": sum(topic.config.get("flush") == "archive" for topic in sample.topics.values()),
             "problems": list(archive_problems(cluster)),
-            "brokers": [_broker_row(broker) for broker in cluster.brokers],
+            "brokers": [_broker_row(broker, sample) for broker in cluster.brokers],
         }
     )
 
@@ -62,10 +65,11 @@ def _archive_url(cluster: ClusterDescription) -> str | None:
     return next(filter(None, urls), None)
 
 
-def _broker_row(broker: BrokerDescription) -> dict[str, Any]:
+def _broker_row(broker: BrokerDescription, sample: Sample) -> dict[str, Any]:
     return {
         "id": broker.id,
-        "state": broker.state,
+        "state": broker_state(broker, sample),
+        "checked_s": broker.archive_checked_s,
         "fault": broker.archive_fault,
         "unremoved": broker.archive_unremoved,
         "taken_by": broker.archive_taken_by,

@@ -10,10 +10,11 @@ from aiohttp import web
 from raftlog.client.admin.descriptions import BrokerDescription, ClusterDescription
 from raftlog.config import BrokerConfig
 from raftlog.console.listing import paginate, parse_number
-from raftlog.console.replicas import ReplicaRow, replica_rows
+from raftlog.console.replicas import ReplicaRow, broker_state, replica_rows
 from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import ConfigError
+from raftlog.util.totals import Total
 
 routes = web.RouteTableDef()
 
@@ -32,24 +33,25 @@ async def broker(request: web.Request) -> web.Response:
     described = _find_broker(sample.cluster, number)
 
     rows = [row for row in replica_rows(sample) if row.replica.broker == number]
-    topic_replicas = [row.replica for row in rows if row.topic]
     # A replica of the cluster metadata has no topic, and is listed only if it is not well.
     shown = [row for row in rows if row.topic or not row.replica.is_well]
     replicas = paginate(request, shown, lambda row: f"{row.topic} {row.replica.state}", _SORTS)
+    if not sample.has_response:
+        replicas["incomplete"] = "The states of the replicas are unknown."
     settings = None if described.settings is None else setting_rows(BrokerConfig, described.settings)
     return json_response(
         {
-            "state": described.state,
-            "address": described.address,
+            "state": broker_state(described, sample),
+            "address": "" if described.is_joining else described.address,
             "kafka": described.kafka,
             "node": described.node_id,
             "pod": described.pod,
             "worker_group": described.worker_group,
             "free_bytes": described.free_bytes,
             "storage_fault": described.storage_fault,
-            "holds": len(topic_replicas),
-            "leads": sum(replica.state == "leader" for replica in topic_replicas),
-            "behind": sum(not replica.is_well for replica in topic_replicas),
+            "holds": Total(len(shown), sample.has_response),
+            "leads": Total(sum(row.replica.state == "leader" for row in shown), sample.has_response),
+            "behind": Total(sum(not row.replica.is_well for row in shown), sample.has_response),
             "replicas": replicas,
             "settings": settings,
         }

@@ -135,7 +135,15 @@ def _kind_of(group: GroupDescription, pipeline: str) -> str:
 
 
 def _node_of_queue(queue: QueueDescription, sample: Sample) -> Node:
-    row = StageRow(queue.group, [queue.topic], None, queue.size, holds_back=False, workers=len(queue.workers))
+    row = StageRow(
+        queue.group,
+        [queue.topic],
+        None,
+        queue.size,
+        holds_back=False,
+        workers=len(queue.workers),
+        is_lag_complete=not queue.unavailable,
+    )
     dead = _by_topic(
         letters
         for letters in sample.dead_letters

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import attrgetter
@@ -11,22 +10,23 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftlog.client.admin.descriptions import GroupDescription, GroupOffsetDescription
+from raftlog.api.extension import GROUPS_TOPIC
+from raftlog.client.admin.descriptions import LAG_UNKNOWN, GroupDescription, GroupOffsetDescription
 from raftlog.client.admin.stages import find_slowest, processor_state
+from raftlog.client.admin.unknown import UNKNOWN_STATE, total_lag
 from raftlog.console.flow import describe_flow
 from raftlog.console.listing import paginate
-from raftlog.console.sampler import Sampler
+from raftlog.console.sampler import TREND_WINDOW_S, Sampler
 from raftlog.console.series import POINTS_MAX
 from raftlog.console.site import SITE, json_response
 from raftlog.record.pipeline_layout import internal_topic_of
 from raftlog.record.worker_status import WORKING
+from raftlog.util.totals import Total
 
 routes = web.RouteTableDef()
 
 SPARKLINE_POINTS: Final = 40
 """The maximum number of points in a sparkline in a table."""
-TREND_WINDOW_S: Final = 60.0
-"""The time window over which the trend of a group's lag is computed."""
 
 
 class GroupRow(msgspec.Struct, frozen=True):
@@ -34,13 +34,13 @@ class GroupRow(msgspec.Struct, frozen=True):
 
     name: str
     state: str
-    members: int
+    members: Total
     topics: list[str]
-    lag: int
+    lag: Total
     doubt: str
     """A label that warns that the group's lag may be wrong. See :attr:`GroupDescription.doubt`."""
     trend: float | None
-    """The growth of the lag in records per second, or None if it is too early to say."""
+    """The growth of the lag in offsets per second, or None if it is too early to say."""
     history: list[tuple[float, float]]
     """The group's lag over the last hour, as (time, lag) points."""
     processor: str | None
@@ -66,12 +66,14 @@ async def groups(request: web.Request) -> web.Response:
             "name": lambda stages: stages[0].name,
             "state": lambda stages: stages[0].state,
             "members": lambda stages: sum(len(stage.members) for stage in stages),
-            "lag": lambda stages: sum(stage.lag for stage in stages),
+            "lag": total_lag,
             "dead": _dead,
             "trend": lambda stages: _growth_per_s(stages, site.sampler),
         },
         convert=lambda stages: _row(stages, site.sampler),
     )
+    if not sample.has_coordinators:
+        page["incomplete"] = "The coordinators of the groups do not respond, so this list may lack groups."
     return json_response(page)
 
 
@@ -84,13 +86,14 @@ def _topics(stages: Sequence[GroupDescription]) -> list[str]:
 def _row(stages: Sequence[GroupDescription], sampler: Sampler, history: int = SPARKLINE_POINTS) -> GroupRow:
     """Summarize a group together with its stages, which follow it in ``stages``."""
     series = sampler.lag.get(stages[0].name)
+    lag = total_lag(stages)
     return GroupRow(
         name=stages[0].name,
         state=stages[0].state,
-        members=sum(len(stage.members) for stage in stages),
+        members=Total(sum(len(stage.members) for stage in stages), stages[0].state != UNKNOWN_STATE),
         topics=_topics(stages),
-        lag=sum(stage.lag for stage in stages),
-        doubt=stages[0].doubt,
+        lag=lag,
+        doubt=stages[0].doubt if lag.is_complete else LAG_UNKNOWN,
         trend=_growth_per_s(stages, sampler),
         history=[] if series is None else series.points(history),
         processor=processor_state(stages),
@@ -113,7 +116,7 @@ def _is_starting(stages: Sequence[GroupDescription]) -> bool:
 
 def _growth_per_s(stages: Sequence[GroupDescription], sampler: Sampler) -> float | None:
     """Return how much a pipeline's lag has recently grown per second, or None if it is too early to say."""
-    series = sampler.lag.get(stages[0].name)
+    series = sampler.recent_lag.get(stages[0].name)
     points = [] if series is None else series.points()
     if not points:
         return None
@@ -153,11 +156,12 @@ def _trend_baseline(points: Sequence[tuple[float, float]]) -> tuple[float, float
 class OffsetRow(msgspec.Struct, frozen=True):
     """A group's committed offset and lag in one partition."""
 
+    group: str
     topic: str
     partition: int
     committed: int | None
-    end: int
-    lag: int
+    end: int | None
+    lag: int | None
     member: str | None
     metadata: str
     history: list[tuple[float, float]]
@@ -167,31 +171,34 @@ class OffsetRow(msgspec.Struct, frozen=True):
 
 @routes.get("/api/group")
 async def group(request: web.Request) -> web.Response:
-    """Return the details of one group, with one page of its partitions.
+    """Return the details of one group, with the members and one page of the partitions of all its stages.
 
     The group's name is a query parameter, not part of the path, because it can contain any character.
     """
     site = request.app[SITE]
     sample = await site.latest_sample()
     name = request.query.get("name", "")
-    # Ask the brokers if the group was created after the console last polled the cluster.
-    described = sample.groups.get(name) or await site.log.describe_group(name)
-
-    offsets = paginate(
-        request,
-        described.offsets,
-        search_text=lambda offset: f"{offset.topic} {offset.partition}",
-        sorts=_OFFSET_SORTS,
-        convert=lambda offset: _offset(name, offset, site.sampler),
-    )
-
-    lag_by_topic: Counter[str] = Counter()
-    lag_by_member: Counter[str | None] = Counter()
-    for offset in described.offsets:
-        lag_by_topic[offset.topic] += offset.lag
-        lag_by_member[offset.member_id] += offset.lag
+    described = sample.groups.get(name)
+    if described is None:  # The group may have been created after the console last polled the cluster.
+        await site.require_leaders(GROUPS_TOPIC)
+        described = await site.log.describe_group(name)
 
     stages = sample.with_stages(described)
+    offsets = paginate(
+        request,
+        [_offset(stage.name, offset) for stage in stages for offset in stage.offsets],
+        search_text=lambda offset: f"{offset.topic} {offset.partition}",
+        sorts=_OFFSET_SORTS,
+        convert=lambda offset: _with_history(offset, site.sampler),
+    )
+
+    lags_by_member: dict[str | None, list[int | None]] = {}
+    lag_by_topic: dict[str, int] = {}
+    for offset in (offset for stage in stages for offset in stage.offsets):
+        lags_by_member.setdefault(offset.member_id, []).append(offset.lag)
+    for offset in described.offsets:
+        lag_by_topic[offset.topic] = lag_by_topic.get(offset.topic, 0) + (offset.lag or 0)
+
     return json_response(
         {
             "summary": _row(stages, site.sampler, POINTS_MAX),
@@ -209,9 +216,10 @@ async def group(request: web.Request) -> web.Response:
                     "host": member.host,
                     "state": member.state,
                     "partitions": _by_topic(member.partitions),
-                    "lag": lag_by_member[member.member_id],
+                    "lag": Total.of(lags_by_member.get(member.member_id, ())),
                 }
-                for member in described.members
+                for stage in stages
+                for member in stage.members
             ],
             "topics": sorted(lag_by_topic.items()),
             "offsets": offsets,
@@ -220,13 +228,18 @@ async def group(request: web.Request) -> web.Response:
 
 
 _OFFSET_SORTS: Final = {
-    name: attrgetter(name) for name in ("topic", "partition", "committed", "end", "lag", "member_id")
+    name: attrgetter(name) for name in ("topic", "partition", "committed", "end", "lag", "member")
 }
 
 
-def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> OffsetRow:
-    series = sampler.partition_lag_history.get((group, offset.topic, offset.partition))
+def _with_history(row: OffsetRow, sampler: Sampler) -> OffsetRow:
+    series = sampler.partition_lag_history.get((row.group, row.topic, row.partition))
+    return row if series is None else msgspec.structs.replace(row, history=series.points(SPARKLINE_POINTS))
+
+
+def _offset(group: str, offset: GroupOffsetDescription) -> OffsetRow:
     return OffsetRow(
+        group=group,
         topic=offset.topic,
         partition=offset.partition,
         committed=offset.committed,
@@ -234,7 +247,7 @@ def _offset(group: str, offset: GroupOffsetDescription, sampler: Sampler) -> Off
         lag=offset.lag,
         member=offset.member_id,
         metadata=offset.metadata,
-        history=[] if series is None else series.points(SPARKLINE_POINTS),
+        history=[],
         oldest_s=offset.oldest_s,
         held_back=offset.held_back,
     )

@@ -8,9 +8,10 @@ from typing import Any, Final
 from aiohttp import web
 
 from raftlog.client.admin.descriptions import BrokerDescription
-from raftlog.console.replicas import LagCause, lag_causes
+from raftlog.console.replicas import LagCause, broker_state, lag_causes
 from raftlog.console.sampler import Sample
 from raftlog.console.site import SITE, json_response
+from raftlog.util.totals import Total
 
 routes = web.RouteTableDef()
 
@@ -23,14 +24,16 @@ async def status(request: web.Request) -> web.Response:
     """Return the cluster's health, for the banner above every page."""
     site = request.app[SITE]
     sample = await site.sampler.sample()
+    health = sample.health if sample is not None and sample.has_response else None
     return json_response(
         {
             "cluster": site.log.name,
-            "state": "unknown" if sample is None else sample.health.state,
-            "says": "" if sample is None else str(sample.health),
-            "problems": [] if sample is None else sample.health.problems,
+            "state": "unknown" if health is None else health.state,
+            "says": "" if health is None else str(health),
+            "problems": [] if health is None else health.problems,
             "trouble": site.sampler.last_error,
-            "at": None if sample is None else sample.at,
+            "is_login_rejected": site.sampler.is_login_rejected,
+            "at": site.sampler.last_response_at,
             "may_write": site.may_write,
             "shows_deployments": site.deployments is not None,
             "variables": site.shell.variables,
@@ -51,6 +54,7 @@ async def overview(request: web.Request) -> web.Response:
     behind = lag_causes(sample)
 
     dead = _dead_letters_by_topic(sample)
+    has_all_leaders = all(partition.records is not None for partition in partitions)
 
     return json_response(
         {
@@ -62,10 +66,10 @@ async def overview(request: web.Request) -> web.Response:
             "topics": len(sample.topics),
             "partitions": len(partitions),
             "internal": internal,
-            "records": sum(partition.records for partition in partitions),
-            "size_bytes": sum(partition.size_bytes for partition in partitions),
-            "groups": len(sample.pipelines),
-            "dead": sum(dead.values()) if dead else None,
+            "records": Total.of(partition.records for partition in partitions),
+            "size_bytes": Total.of(partition.size_bytes for partition in partitions),
+            "groups": Total(len(sample.pipelines), sample.has_coordinators),
+            "dead": Total(sum(dead.values()), has_all_leaders) if dead else None,
             # The count links to the list of queues if this is true, and otherwise to the list of groups. It
             # links to the groups only if they have dead letters (``sample.dead_letters``) and no queue has
             # any.
@@ -90,18 +94,20 @@ def _broker(broker: BrokerDescription, sample: Sample, lag_causes_of_all: list[L
     """
     return {
         "id": broker.id,
-        "state": broker.state,
+        "state": broker_state(broker, sample),
         "node": broker.node_id,
         "pod": broker.pod,
         "worker_group": broker.worker_group,
-        "address": broker.address,
+        "address": "" if broker.is_joining else broker.address,
         "kafka": broker.kafka,
         "free_bytes": broker.free_bytes,
         "storage_fault": broker.storage_fault,
         "replicas": broker.replicas,
-        "leaders": broker.leaders,
+        "leaders": broker.leaders if sample.has_response else None,
         "behind": sum(
-            cause.partitions + cause.internal for cause in lag_causes_of_all if cause.broker == broker.id
+            cause.partitions + cause.internal + cause.has_metadata
+            for cause in lag_causes_of_all
+            if cause.broker == broker.id
         ),
         "rates": sample.brokers.get(broker.id),
     }

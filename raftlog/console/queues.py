@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from raftlog.client.admin.health.phrases import format_names
 from raftlog.client.admin.queues import WORKERS, QueueDescription
 from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sampler
@@ -35,6 +36,8 @@ class ConsoleQueueRow(msgspec.Struct, frozen=True):
     workers: int
     idle_s: float
     """Seconds since the queue last had a worker, or 0 if it has one now."""
+    unavailable: list[int]
+    """The partitions without a leader, which the other fields leave out."""
     history: list[tuple[float, float]]
     """The number of unfinished tasks over the last hour, as (time, count) points."""
 
@@ -51,6 +54,9 @@ async def queues(request: web.Request) -> web.Response:
         sorts=_SORTS,
         convert=lambda queue: _row(queue, site.sampler),
     )
+    if sample.unseen_topics:
+        topics = format_names(sorted(sample.unseen_topics))
+        page["incomplete"] = f"This list may lack queues, because no leader responds for {topics}."
     return json_response(page)
 
 
@@ -73,6 +79,7 @@ def _row(queue: QueueDescription, sampler: Sampler, history: int = SPARKLINE_POI
         oldest_s=queue.oldest_s,
         workers=len(queue.workers),
         idle_s=queue.idle_s,
+        unavailable=queue.unavailable,
         history=[] if series is None else series.points(history),
     )
 
@@ -90,10 +97,15 @@ async def queue(request: web.Request) -> web.Response:
     sample = await site.latest_sample()
 
     sampled = (queue for queue in sample.queues if (queue.topic, queue.group) == (topic, group))
-    # Ask the brokers if the queue was created after the console last polled the cluster.
-    described = next(sampled, None) or await site.log.describe_queue(topic, group)
+    described = next(sampled, None)
+    if described is None:  # The queue may have been created after the console last polled the cluster.
+        await site.require_leaders(topic)
+        described = await site.log.describe_queue(topic, group)
 
     partitions = paginate(request, described.partitions, lambda row: str(row.partition), _PARTITION_SORTS)
+    if described.unavailable:
+        numbers = format_names([f"{topic}[{index}]" for index in described.unavailable])
+        partitions["incomplete"] = f"The tasks in {numbers} are unknown, because no leader responds."
     workers = sorted(described.workers.items(), key=_busiest_first)
     return json_response(
         {

@@ -88,6 +88,7 @@ async def records(request: web.Request) -> web.StreamResponse:
 async def _new_scan(request: web.Request) -> Scan | Follower:
     site = request.app[SITE]
     query = request.query
+    await site.require_leaders()
     views = await _partitions(site, query)
     record_filter = _filter(query)
     show_aborted = bool_param(request, "hidden")

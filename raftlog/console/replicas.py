@@ -7,7 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from raftlog.client.admin.unknown import UNKNOWN_STATE
+
 if TYPE_CHECKING:
+    from raftlog.client.admin.descriptions import BrokerDescription
     from raftlog.client.admin.replicas import ReplicaDescription
     from raftlog.console.sampler import Sample
 
@@ -42,8 +45,17 @@ class LagCause(msgspec.Struct):
     """The largest lag of these replicas, in Raft log entries, or None if it is unknown."""
 
 
+def broker_state(broker: BrokerDescription, sample: Sample) -> str:
+    """Return the state to show for a broker: "alive", "draining", "joining", "lost" or "unknown"."""
+    if not sample.has_response:
+        return UNKNOWN_STATE
+    return "joining" if broker.is_joining else broker.state
+
+
 def replica_rows(sample: Sample) -> Iterator[ReplicaRow]:
-    """Yield all replicas of user topics, internal topics and the cluster metadata."""
+    """Yield all replicas of all topics and of the cluster metadata, unless their states are unknown."""
+    if not sample.has_response:
+        return
     for topics, is_internal in ((sample.topics.values(), False), (sample.cluster.internal, True)):
         for topic in topics:
             for partition in topic.partitions:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,8 +19,15 @@ from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.rates import Rates, broker_rates, partition_rates
 from raftlog.client.admin.stages import by_pipeline
 from raftlog.client.admin.topics import Admin
+from raftlog.client.admin.unknown import (
+    cluster_without_brokers,
+    group_without_coordinator,
+    queue_without_leaders,
+    topic_without_brokers,
+    total_lag,
+)
 from raftlog.console.series import Series
-from raftlog.errors import RaftlogError
+from raftlog.errors import AuthenticationFailed, RaftlogError
 from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 
 if TYPE_CHECKING:
@@ -48,6 +55,8 @@ Each partition costs the brokers some work, so large clusters are polled less of
 TIMEOUT_S: Final = 5.0
 HOUR_S: Final = 3600.0
 RECENT_S: Final = 900.0
+TREND_WINDOW_S: Final = 60.0
+"""The time window over which the trend of a group's lag is computed."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -63,6 +72,9 @@ class Sample:
         brokers: Maps each broker id to the broker's rates since the previous sample.
         records: Maps (topic, partition) to the records written per second since the previous sample.
         dead_letters: The dead letters of all groups.
+        has_coordinators: False if the groups could not be described. ``groups`` then has only the names from
+            the previous sample.
+        has_response: False if the poll has failed. The sample then has only the names from the previous one.
     """
 
     at: float
@@ -75,14 +87,26 @@ class Sample:
     brokers: dict[int, Rates]
     records: dict[tuple[str, int], float]
     dead_letters: list[DeadLetterCount] = field(default_factory=list)
+    has_coordinators: bool = True
+    has_response: bool = True
+
+    @cached_property
+    def unseen_topics(self) -> set[str]:
+        """The topics in which no leader has responded, so that they may have queues which nobody reports."""
+        return {
+            name
+            for name, topic in self.topics.items()
+            if all(partition.records is None for partition in topic.partitions)
+        }
 
     @cached_property
     def topic_rates(self) -> dict[str, float]:
-        """The records written per second, by topic."""
-        rates: dict[str, float] = {}
-        for (topic, _), rate in self.records.items():
-            rates[topic] = rates.get(topic, 0.0) + rate
-        return rates
+        """The records written per second, for each topic whose partitions all have a rate."""
+        return {
+            name: sum(self.records[name, partition.index] for partition in topic.partitions)
+            for name, topic in self.topics.items()
+            if all((name, partition.index) in self.records for partition in topic.partitions)
+        }
 
     @cached_property
     def pipelines(self) -> dict[str, list[GroupDescription]]:
@@ -122,6 +146,10 @@ class Sampler:
         """The most recent sample, or None until the first poll succeeds."""
         self.last_error = ""
         """The error message of the last poll, or an empty string if it succeeded."""
+        self.is_login_rejected = False
+        """Whether the last poll has failed because the brokers reject the console's login."""
+        self.last_response_at: float | None = None
+        """The time of the last successful poll, in seconds since the epoch."""
         self.traffic: dict[str, Series] = {
             name: Series(RECENT_S) for name in ("records_in", "bytes_in", "bytes_out")
         }
@@ -130,6 +158,8 @@ class Sampler:
         """The history of records written per second, by topic."""
         self.lag: dict[str, Series] = {}
         """The history of each group's total lag, by group name."""
+        self.recent_lag: dict[str, Series] = {}
+        """Each group's total lag since it has been known in the same partitions, for the trend."""
         self.partition_lag_history: dict[tuple[str, str, int], Series] = {}
         """The history of each group's lag per partition, by (group, topic, partition)."""
         self.task_count_history: dict[tuple[str, str], Series] = {}
@@ -163,14 +193,41 @@ class Sampler:
         async with self._poll_lock:
             try:
                 await self._take_sample()
-            except RaftlogError as error:
-                self.last_error = error.message
             except Exception as error:
-                logger.exception("the console failed to poll the cluster")
-                self.last_error = f"the console failed to poll the cluster ({type(error).__name__}: {error})"
+                if isinstance(error, RaftlogError):
+                    self.last_error = error.message
+                else:
+                    logger.exception("the console failed to poll the cluster")
+                    self.last_error = (
+                        f"the console failed to poll the cluster ({type(error).__name__}: {error})"
+                    )
+                self.is_login_rejected = isinstance(error, AuthenticationFailed)
+                self._forget_figures()
             else:
                 self.last_error = ""
+                self.is_login_rejected = False
+                self.last_response_at = time.time()
         self._first_poll_done.set()
+
+    def _forget_figures(self) -> None:
+        """Replace the latest sample with one in which everything except the names is unknown."""
+        previous = self.latest
+        if previous is None or not previous.has_response:
+            return
+        self.recent_lag.clear()
+        self.latest = Sample(
+            at=previous.at,
+            clock=previous.clock,
+            cluster=cluster_without_brokers(previous.cluster),
+            topics={name: topic_without_brokers(topic) for name, topic in previous.topics.items()},
+            groups={name: group_without_coordinator(group) for name, group in previous.groups.items()},
+            queues=list(map(queue_without_leaders, previous.queues)),
+            health=previous.health,
+            brokers={},
+            records={},
+            has_coordinators=False,
+            has_response=False,
+        )
 
     @property
     def poll_interval_s(self) -> float:
@@ -199,8 +256,8 @@ class Sampler:
         """
         client = cluster_of(self._log)
         cluster, described = await Admin(client).survey(TIMEOUT_S)
-        groups = await self._groups(GroupAdmin(client), cluster, described)
-        groups, queues, dead_letters = await survey_readers(client, cluster, groups, TIMEOUT_S)
+        listed = await self._groups(GroupAdmin(client), cluster, described)
+        groups, queues, dead_letters = await survey_readers(client, cluster, listed or [], TIMEOUT_S)
         now = time.time()
         clock = asyncio.get_running_loop().time()
         deployments = await self._deployment_problems(cluster, described)
@@ -217,7 +274,7 @@ class Sampler:
             brokers = broker_rates(previous.cluster, cluster, seconds)
             records = partition_rates(previous.topics.values(), described, seconds)
 
-        self.latest = Sample(
+        sample = Sample(
             at=now,
             clock=clock,
             cluster=cluster,
@@ -231,8 +288,10 @@ class Sampler:
             brokers=brokers,
             records=records,
             dead_letters=dead_letters,
+            has_coordinators=listed is not None,
         )
-        self._record_history(self.latest)
+        self.latest = sample if previous is None else _with_unreported_readers(sample, previous)
+        self._record_history(self.latest, previous)
 
     async def _deployment_problems(
         self, cluster: ClusterDescription, topics: list[TopicDescription]
@@ -246,10 +305,8 @@ class Sampler:
 
     async def _groups(
         self, admin: GroupAdmin, cluster: ClusterDescription, topics: list[TopicDescription]
-    ) -> list[GroupDescription]:
-        """Describe all groups. Fall back to the groups of the previous sample if a coordinator does not
-        respond.
-        """
+    ) -> list[GroupDescription] | None:
+        """Describe all groups, or return None if a coordinator does not respond."""
         coordinators = next(
             (topic.partitions for topic in cluster.internal if topic.name == GROUPS_TOPIC), None
         )
@@ -260,9 +317,9 @@ class Sampler:
             with contextlib.suppress(RaftlogError, TimeoutError):
                 async with asyncio.timeout(TIMEOUT_S):
                     return await admin.describe_all(topics, self._empty_span_cache)
-        return [] if self.latest is None else list(self.latest.groups.values())
+        return None
 
-    def _record_history(self, sample: Sample) -> None:
+    def _record_history(self, sample: Sample, previous: Sample | None) -> None:
         """Add a sample's rates and lags to the time series behind the charts, and drop the series that have
         ended.
         """
@@ -271,19 +328,34 @@ class Sampler:
         for topic, rate in sample.topic_rates.items():
             _series(self.records, topic, RECENT_S).add(sample.at, rate)
         for group in sample.groups.values():
-            lag = sum(stage.lag for stage in sample.with_stages(group))
-            _series(self.lag, group.name, HOUR_S).add(sample.at, lag)
-            for offset in group.offsets:
-                key = (group.name, offset.topic, offset.partition)
-                _series(self.partition_lag_history, key, HOUR_S).add(sample.at, offset.lag)
+            self._record_lag(group, sample, previous)
         for queue in sample.queues:
-            _series(self.task_count_history, (queue.topic, queue.group), HOUR_S).add(sample.at, queue.size)
+            if not queue.unavailable:
+                _series(self.task_count_history, (queue.topic, queue.group), HOUR_S).add(
+                    sample.at, queue.size
+                )
         if (archive_lag_s := unsaved_s(sample.cluster)) is not None:
             self.archive_lag.add(sample.at, archive_lag_s)
 
         _drop_stale(self.records, sample.at - RECENT_S)
-        for series_by_key in (self.lag, self.partition_lag_history, self.task_count_history):
+        for series_by_key in (self.lag, self.recent_lag, self.partition_lag_history, self.task_count_history):
             _drop_stale(series_by_key, sample.at - HOUR_S)
+
+    def _record_lag(self, group: GroupDescription, sample: Sample, previous: Sample | None) -> None:
+        """Add a group's lags to their series, as far as they are known."""
+        for offset in group.offsets:
+            if offset.lag is not None:
+                key = (group.name, offset.topic, offset.partition)
+                _series(self.partition_lag_history, key, HOUR_S).add(sample.at, offset.lag)
+
+        lag = total_lag(sample.with_stages(group)).exact
+        partitions = _partitions_read(sample, group.name)
+        # The total jumps when a stage or a topic joins it, which is no trend.
+        if lag is None or partitions != _partitions_read(previous, group.name):
+            self.recent_lag.pop(group.name, None)
+        if lag is not None and partitions:
+            _series(self.lag, group.name, HOUR_S).add(sample.at, lag)
+            _series(self.recent_lag, group.name, TREND_WINDOW_S).add(sample.at, lag)
 
     def _record_traffic(self, sample: Sample) -> None:
         """Add the whole cluster's rates to their time series, if the sample has any rates."""
@@ -292,7 +364,30 @@ class Sampler:
                 series.add(sample.at, sum(getattr(rates, name) for rates in sample.brokers.values()))
         elif sample.records:
             # Users who may not describe the cluster cannot see the brokers' rates, so use the partitions'.
-            self.traffic["records_in"].add(sample.at, sum(sample.topic_rates.values()))
+            self.traffic["records_in"].add(sample.at, sum(sample.records.values()))
+
+
+def _with_unreported_readers(sample: Sample, previous: Sample) -> Sample:
+    """Add the previous sample's groups and queues that are missing only because of an outage."""
+    groups = sample.groups
+    if not sample.has_coordinators:
+        groups = {
+            name: group_without_coordinator(group) for name, group in (previous.groups | groups).items()
+        }
+    reported = {(queue.topic, queue.group) for queue in sample.queues}
+    unreported = [
+        queue_without_leaders(queue)
+        for queue in previous.queues
+        if queue.topic in sample.unseen_topics and (queue.topic, queue.group) not in reported
+    ]
+    return replace(sample, groups=groups, queues=[*sample.queues, *unreported])
+
+
+def _partitions_read(sample: Sample | None, group: str) -> int:
+    """Return the number of partitions that a group and its stages read."""
+    if sample is None or group not in sample.groups:
+        return 0
+    return sum(len(stage.offsets) for stage in sample.with_stages(sample.groups[group]))
 
 
 def _series(known: dict[Any, Series], key: Any, span_s: float) -> Series:

@@ -70,6 +70,23 @@ class Site:
             raise ConnectionLost("no broker has responded yet")
         return sample
 
+    async def require_leaders(self, *topics: str) -> None:
+        """Raise ConnectionLost if no broker responds, or if a partition of these topics has no leader.
+
+        A page that asks the leaders itself would otherwise show nothing until its request times out.
+        """
+        sample = await self.latest_sample()
+        if not sample.has_response:
+            raise ConnectionLost(f"this page cannot be shown now: {self.sampler.last_error}")
+        internal = {topic.name: topic for topic in sample.cluster.internal}
+        for name in topics:
+            topic = sample.topics.get(name) or internal.get(name)
+            for partition in () if topic is None else topic.partitions:
+                if partition.leader is None:
+                    raise ConnectionLost(
+                        f"this page cannot be shown while {name}[{partition.index}] has no leader"
+                    )
+
 
 SITE: Final = web.AppKey("site", Site)
 PLAN_PATH_PREFIX: Final = "/api/plan/"

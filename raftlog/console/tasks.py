@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Final, cast
 import msgspec
 from aiohttp import web
 
-from raftlog.api.extension import dead_letter_admin
-from raftlog.client.admin.queues import WORKERS
+from raftlog.api.extension import cluster_of, dead_letter_admin
+from raftlog.client.admin.queues import WORKERS, QueueAdmin
 from raftlog.console.listing import DEFAULT_PAGE_SIZE
 from raftlog.console.record_rows import DETAIL_BYTES, to_display_data
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import RequestTimeout
+from raftlog.record.task_records import DEAD_LETTER_SUFFIX
+from raftlog.util.names import name_with_suffix
 
 if TYPE_CHECKING:
     from raftlog.api.extension import DeadLetter, TaskDetails, Unfinished
@@ -34,6 +36,7 @@ async def tasks(request: web.Request) -> web.Response:
     task id.
     """
     query = request.query
+    await request.app[SITE].require_leaders(query.get("topic", ""))
     lookup = request.app[SITE].log.tasks(
         query.get("topic", ""),
         query.get("group", WORKERS),
@@ -58,6 +61,8 @@ async def task(request: web.Request) -> web.Response:
 async def dead_letters(request: web.Request) -> web.Response:
     """Return one page of the dead letters of a ``group`` or of all, optionally ``after`` an id."""
     query = request.query
+    source = query.get("source") or name_with_suffix(query.get("topic", ""), DEAD_LETTER_SUFFIX)
+    await request.app[SITE].require_leaders(source)
     lookup = request.app[SITE].log.dead_letters(
         query.get("topic", ""),
         source=query.get("source"),
@@ -74,8 +79,11 @@ async def dead_letter_owner(request: web.Request) -> web.Response:
     log = request.app[SITE].log
     topic = request.query.get("topic", "")
     group = request.query.get("group")
+    await request.app[SITE].require_leaders()
     default = await dead_letter_admin(log, topic, None, group).chosen_source()
-    queues = [queue for queue in await log.describe_queues(topic) if queue.group == group]
+    queues = [
+        queue for queue in await QueueAdmin(cluster_of(log)).describe_available(topic) if queue.group == group
+    ]
     stored = (queues[0].settings or {}).get("dead_letters") if queues else None
     # Naming a dead-letter topic also selects the dead letters of other topics in it, so that is done only if
     # the default is wrong. A custom topic does not exist until it gets its first dead letter.

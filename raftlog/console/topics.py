@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from raftlog.client.admin.descriptions import PartitionDescription, TopicDescription
+from raftlog.client.admin.descriptions import LAG_UNKNOWN, PartitionDescription, TopicDescription
 from raftlog.client.admin.replicas import ReplicaDescription
 from raftlog.config import TopicConfig, is_compacted
 from raftlog.console.listing import paginate
@@ -17,6 +17,7 @@ from raftlog.console.sampler import Sample
 from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, json_response
 from raftlog.record.pipeline_layout import late_topic_of, pipeline_of_stage
+from raftlog.util.totals import Total
 from raftlog.util.units import format_setting
 
 routes = web.RouteTableDef()
@@ -29,9 +30,10 @@ class ReaderRow(msgspec.Struct, frozen=True, omit_defaults=True):
     """A consumer group or a queue's worker group that reads a topic."""
 
     group: str
-    lag: int
-    """The lag of a consumer group in records, or the number of unfinished tasks of a queue."""
+    lag: Total
+    """The lag of a consumer group in offsets, or the number of unfinished tasks of a queue."""
     doubt: str
+    held_back: int = 0
     is_queue: bool = False
     dead: int | None = None
     """The number of dead letters of a queue. The value is None for a consumer group, or if it is unknown."""
@@ -44,10 +46,10 @@ class TopicRow(msgspec.Struct, frozen=True):
     partitions: int
     replicas: int
     """The number of replicas per partition. If the partitions differ, this is the smallest number."""
-    records: int
-    size_bytes: int
+    records: Total
+    size_bytes: Total
     rate: float | None
-    """The records written per second, or None until there are two samples."""
+    """The records written per second, or None unless two samples have all of the topic's partitions."""
     cleanup: str
     leaderless: int
     """The number of partitions that have no leader and therefore cannot accept writes."""
@@ -60,6 +62,8 @@ class TopicRow(msgspec.Struct, frozen=True):
     groups: list[ReaderRow]
     """The groups with the highest lag, up to ``GROUPS_SHOWN`` of them."""
     more_groups: int
+    has_all_groups: bool
+    """False if an outage may hide groups or queues that read the topic."""
 
 
 _SORTS: Final = {
@@ -83,12 +87,23 @@ def _rows(sample: Sample) -> list[TopicRow]:
 def _readers(topic: str, sample: Sample) -> list[ReaderRow]:
     """Return the groups and queues that read ``topic``, sorted by lag in descending order."""
     readers = sample.readers.get(topic, [])
-    rows = [ReaderRow(_pipeline_name(reader.group, sample), reader.lag, reader.doubt) for reader in readers]
+    rows = [
+        ReaderRow(
+            _pipeline_name(reader.group, sample),
+            Total(reader.lag, reader.doubt != LAG_UNKNOWN),
+            reader.doubt,
+            reader.held_back,
+        )
+        for reader in readers
+    ]
     queues = sample.queues_by_topic.get(topic, [])
     rows += [
-        ReaderRow(queue.group, lag=queue.size, doubt="", is_queue=True, dead=queue.dead) for queue in queues
+        ReaderRow(
+            queue.group, Total(queue.size, not queue.unavailable), doubt="", is_queue=True, dead=queue.dead
+        )
+        for queue in queues
     ]
-    return sorted(rows, key=lambda row: -row.lag)
+    return sorted(rows, key=lambda row: -row.lag.known)
 
 
 def _writers(topic: str, sample: Sample) -> list[str]:
@@ -119,8 +134,8 @@ def _row(topic: TopicDescription, sample: Sample) -> TopicRow:
         name=topic.name,
         partitions=len(topic.partitions),
         replicas=min((len(partition.replicas) for partition in topic.partitions), default=0),
-        records=sum(partition.records for partition in topic.partitions),
-        size_bytes=sum(partition.size_bytes for partition in topic.partitions),
+        records=Total.of(partition.records for partition in topic.partitions),
+        size_bytes=Total.of(partition.size_bytes for partition in topic.partitions),
         rate=sample.topic_rates.get(topic.name),
         cleanup="compact" if is_compacted(config) else "delete",
         leaderless=sum(partition.leader is None for partition in topic.partitions),
@@ -130,9 +145,10 @@ def _row(topic: TopicDescription, sample: Sample) -> TopicRow:
         # Retention limits apply only if the cleanup policy includes "delete".
         kept=[format_setting(name, config[name]) for name in limits if "delete" in policy],
         # The readers are sorted by lag, highest first.
-        lag=readers[0].lag if readers else None,
+        lag=readers[0].lag.known if readers else None,
         groups=readers[:GROUPS_SHOWN],
         more_groups=max(len(readers) - GROUPS_SHOWN, 0),
+        has_all_groups=sample.has_coordinators and topic.name not in sample.unseen_topics,
     )
 
 
@@ -155,8 +171,8 @@ class PartitionRow(msgspec.Struct, frozen=True):
     states: list[ReplicaDescription]
     start_offset: int
     end_offset: int
-    records: int
-    size_bytes: int
+    records: int | None
+    size_bytes: int | None
     rate: float | None
     held_back: int
 

@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from raftlog.api.extension import TRANSACTIONS_TOPIC
 from raftlog.client.admin.transactions import OpenTransaction, TransactionDescription
 from raftlog.console.listing import bool_param, paginate
 from raftlog.console.site import SITE, Site, json_response
@@ -44,6 +45,7 @@ async def transactions(request: web.Request) -> web.Response:
     """Return one page of the transactional ids that have an open transaction, or of all ids if ``all=1``."""
     site = request.app[SITE]
     shows_all = bool_param(request, "all")
+    await site.require_leaders(TRANSACTIONS_TOPIC)
     described = await site.response_cache.get("transactions", _cache_ttl_s(site), site.log.transactions)
     rows = [_row(transaction) for transaction in described if transaction.state in OPEN or shows_all]
     listed = paginate(request, rows, lambda row: " ".join([row.id, *row.partitions, *row.groups]), _SORTS)
@@ -87,6 +89,7 @@ async def open_in_topic(request: web.Request) -> web.Response:
     """Return the open transactions that block the read_committed consumers of a topic."""
     site = request.app[SITE]
     topic = request.match_info["topic"]
+    await site.require_leaders(topic, TRANSACTIONS_TOPIC)
     described = await site.response_cache.get(
         f"open in {topic}", _cache_ttl_s(site), lambda: site.log.open_transactions(topic)
     )

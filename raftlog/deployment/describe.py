@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from raftlog.client.admin.descriptions import LAG_UNKNOWN, GroupDescription, ProcessorDescription
 from raftlog.client.admin.group_status import with_all_statuses
-from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.groups import OutageGroupAdmin
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.work.protocol import LoopId
@@ -44,7 +44,7 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
     async def describe_group(name: str) -> GroupDescription | None:
         async with slots:
             try:
-                return await GroupAdmin(client).describe_group(name)
+                return await OutageGroupAdmin(client).describe_group(name)
             except RaftlogError:  # the group does not exist yet, or its coordinator has no leader
                 return None
 
@@ -53,11 +53,13 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
 
     names = sorted({loop.group for loop in loops if loop.kind != "queue"})
     described = filter(None, await asyncio.gather(*map(describe_group, names)))
-    queues = await QueueAdmin(client).describe_queues()
+    queues = await QueueAdmin(client).describe_available()
     statuses = await with_all_statuses(client, described, queues, None, _TIMEOUT_S)
     groups = {group.name: group for group in statuses}
     # The lag of a queue is the number of its tasks that are waiting or running.
-    queue_lags = {(queue.topic, queue.group): queue.waiting + queue.running for queue in queues}
+    queue_lags = {
+        (queue.topic, queue.group): queue.waiting + queue.running for queue in queues if not queue.unavailable
+    }
 
     progress: dict[LoopId, Progress] = {}
     for loop in loops:
@@ -71,8 +73,8 @@ async def measure_progress(client: ClusterClient, loops: Collection[LoopId]) -> 
 
 
 def _progress_of_group(group: GroupDescription) -> Progress:
-    # A group's lag is unknown if it has no offsets yet, or if it mirrors Kafka and cannot measure its
-    # lag.
+    # A group's lag is unknown if it has no offsets yet, if a partition is offline, or if it mirrors Kafka and
+    # cannot measure its lag.
     has_known_lag = group.offsets and group.doubt != LAG_UNKNOWN
     return Progress(group.lag if has_known_lag else None, group.processor)
 
@@ -233,11 +235,12 @@ def _state_of_starting(shown: _ShownVersion, now_ms: int) -> tuple[State, str]:
 
 
 def _total_lag(loops: Sequence[LoopStatus]) -> int | None:
-    """Return the sum of the known lags, or None if none is known."""
+    """Return the sum of the known lags, or None if that would be 0 only because a lag is unknown."""
     # Two loops of one group share its lag. The queues of different topics are separate, whatever their group.
     lags = {(loop.group, loop.topics if loop.kind == "queue" else ()): loop.lag for loop in loops}
     known = [lag for lag in lags.values() if lag is not None]
-    return sum(known) if known else None
+    has_unknown = any(loop.lag is None and loop.kind != "own" for loop in loops)
+    return None if not known or (has_unknown and not any(known)) else sum(known)
 
 
 def _version_status(version: Version) -> VersionStatus:

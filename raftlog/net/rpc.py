@@ -761,6 +761,8 @@ class BrokerStatusResponse(Struct, frozen=True):
     """True if ``storage_fault`` is a full disk, rather than a failed one."""
     start_obstacles: list[StartObstacle] = []
     """The faults that keep brokers from starting, as the controller last reported them."""
+    archive_checked_s: int = -1
+    """Seconds since this broker last checked its files in the archive, or -1 if it has not done so yet."""
 
 
 class BrokerStatusRequest(Request[BrokerStatusResponse], frozen=True):

@@ -9,7 +9,7 @@ from typing import Final
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.errors import ConfigError, PermissionDenied
+from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.planning.internal_topics import offsets_at
 from raftlog.queues.dead_letter_admin import DeadLetterAdmin
@@ -17,6 +17,7 @@ from raftlog.record.batch import BatchHeader, iter_batches
 from raftlog.record.control import AbortedByProducer
 from raftlog.restoring.results import EmptiedTopic
 from raftlog.restoring.target import Target
+from raftlog.util.totals import Total
 
 _HINT: Final = "rewind without outputs, and write to a new topic, or delete the old one yourself"
 _WORKER_ID: Final = re.compile(r"(?P<group>.+)-[0-9a-f]{32}(-[0-9]+)?")
@@ -137,4 +138,7 @@ async def describe_output(target: Target, name: str) -> EmptiedTopic:
     for group in await target.admin.groups():
         if any(read_id == topic_id for read_id, _ in await target.recent_offsets(group)):
             readers.add(group)
-    return EmptiedTopic(name, sum(partition.records for partition in described.partitions), sorted(readers))
+    records = Total.of(partition.records for partition in described.partitions).exact
+    if records is None:
+        raise ConnectionLost(f"cannot count the records of topic {name!r}, because a partition has no leader")
+    return EmptiedTopic(name, records, sorted(readers))

@@ -12,6 +12,7 @@ from raftlog.archive.point import Point, PointName
 from raftlog.archive.points import resolve_point
 from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import OffsetFinder
@@ -90,7 +91,7 @@ class PipelineRewind(Rewind):
 
     async def _check_stages(self) -> None:
         await self._check_stopped([stage.group for stage in self._stages])
-        queues = await self._target.admin.describe_queues()
+        queues = await QueueAdmin(self._target.cluster).describe_available()
         for stage in self._stages:
             for queue in queues:
                 if queue.group == stage.group and not queue.topic.startswith(RETRY_TOPIC_PREFIX):

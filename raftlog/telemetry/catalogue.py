@@ -210,8 +210,8 @@ OPEN_TRANSACTIONS = Metric(
 GROUP_LAG = Metric(
     "raftlog_group_lag_records",
     Kind.GAUGE,
-    "Records between a group's committed offset (or the log start, if it has none) and the end of the "
-    "partition.",
+    "Offsets between a group's committed offset (or the log start, if it has none) and the end of the "
+    "partition, including those of transaction markers. Absent while the partition has no leader.",
     ("group", "topic", "partition"),
 )
 OLDEST_UNREAD = Metric(

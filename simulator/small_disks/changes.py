@@ -206,6 +206,8 @@ class Changes:
         # A drain also waits if it would cost the partition a zone.
         if site.profile.zones and not site.lost.intersection(partition.replicas):
             return
+        if partition.size_bytes is None:  # Nothing is copied without a leader.
+            return
         for target in sorted(targets):
             if site.usage(target) + partition.size_bytes / site.capacity(target) <= _SURELY_FITS:
                 raise Violation(f"a copy that fits waits: broker {target} has room for {name}")

@@ -39,7 +39,7 @@ def test_health_prints_a_summary_line_and_sets_the_exit_code(run: Run, cluster: 
     def only_lags() -> None:
         late = run("health", "--lag", "1")
         assert late.exit_code == 4
-        assert late.stdout.startswith("group readers is 2 records behind")
+        assert late.stdout.startswith("group readers is 2 offsets behind")
         assert run("health", "--lag", "1", "--probe").exit_code == 0
         assert run("health", "--lag", "1", "--ready").stdout == "ready\n"
         found = json.loads(run("health", "--lag", "1", "--json").stdout)

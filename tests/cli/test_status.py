@@ -38,7 +38,10 @@ def cluster(*totals: dict[str, int], pid: int = 100) -> ClusterDescription:
 
 
 def topic(*ends: int) -> TopicDescription:
-    rows = [PartitionDescription(index, 0, [0, 1], 3, 0, end, end, []) for index, end in enumerate(ends)]
+    rows = [
+        PartitionDescription(index, 0, [0, 1], 3, 0, end, end, [], records=end)
+        for index, end in enumerate(ends)
+    ]
     return TopicDescription("orders", "t", {}, rows)
 
 
@@ -158,13 +161,14 @@ def test_a_broker_that_does_not_answer_has_no_rates() -> None:
     assert list(seen.blocks()), "the table should render although one broker has no rates"
 
 
-def test_watch_keeps_the_last_state_while_no_broker_responds() -> None:
+def test_watch_keeps_only_the_names_while_no_broker_responds() -> None:
     world = World(
         (cluster(totals(100)), [topic(5)]), ConnectionLost("all are gone"), (cluster(totals(500)), [topic(5)])
     )
     _, away, back = world.watch()
     assert "all are gone" in away.trouble
-    assert away.topics == [topic(5)], "the last known state should still be shown"
+    assert [(each.leader, each.records) for each in away.topics[0].partitions] == [(None, None)]
+    assert [broker.state for broker in away.cluster.brokers] == ["lost"]
     assert back.brokers is not None
     assert back.brokers[0].records_in == 100, "the rate should be averaged over the outage too"
 

@@ -94,7 +94,7 @@ def test_only_the_groups_with_the_largest_lag_are_named() -> None:
 def test_pipes_get_every_column_in_one_line() -> None:
     header, *rows = printed(listed("orders", LONG), 80, terminal=False).splitlines()
     assert header.split() == [
-        *("topic", "partitions", "replicas", "records", "under-replicated", "size", "records/s", "lag")
+        *("topic", "partitions", "replicas", "records", "under-replicated", "size", "offsets/s", "lag")
     ]
     assert [row.split()[:4] for row in rows] == [["orders", "3", "3", "358368"], [LONG, "3", "3", "358368"]]
     assert all("search-indexer-2 42,379" in row for row in rows)

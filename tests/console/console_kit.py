@@ -5,8 +5,13 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
 
 from waiting import PATIENCE_S, until
 
@@ -70,6 +75,32 @@ class Browser:
         status, _, content = self.ask(f"/api/{path}")
         assert status == 200, content
         return content
+
+
+class ConsoleProcess:
+    """Stands for the Console of a ``raftlog console`` command, given the URL that it has printed."""
+
+    def __init__(self, url: str) -> None:
+        self.url = url
+        self.port = urlsplit(url).port
+
+    def page(self, path: str) -> str:
+        return self.url.replace("/#", f"{path}#")
+
+
+@contextlib.contextmanager
+def console_command(environment: Mapping[str, str]) -> Iterator[ConsoleProcess]:
+    """Run ``raftlog console`` with these environment variables, and end it with Ctrl-C."""
+    command = [sys.executable, "-m", "raftlog.cli.main", "console", "--no-open", "--port=0"]
+    variables = {**environment, "PYTHONPATH": str(Path(__file__).parents[2])}
+    with subprocess.Popen(command, env=variables, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            url = process.stdout.readline().strip()
+            assert url, "the command ended without printing a URL"
+            yield ConsoleProcess(url)
+        finally:
+            process.send_signal(signal.SIGINT)
+    assert process.returncode == 130
 
 
 def make_dead_letters(

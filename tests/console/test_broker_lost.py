@@ -19,7 +19,7 @@ def test_console_reports_an_outage_and_recovers_by_itself() -> None:
             assert browser.get("status")["trouble"] == ""
             cluster.kill_broker(0)
             until("no broker answers", lambda: browser.get("status")["trouble"])
-            # The console still serves its last sample.
+            # The console still lists the names from its last sample.
             assert [topic["name"] for topic in browser.get("topics")["rows"]] == ["orders"]
             cluster.restart_broker(0)
             until("a broker answers", lambda: not browser.get("status")["trouble"])
@@ -59,9 +59,15 @@ def test_console_explains_lagging_replicas_with_consistent_counts() -> None:
             "unreachable",
             "broker 2 does not answer",
         )
-        assert (cause["partitions"], cause["internal"], seen["brokers"][2]["behind"]) == (4, 8, 12)
+        assert (cause["partitions"], cause["internal"], seen["brokers"][2]["behind"]) == (4, 8, 13)
         assert "4 partitions (and 8 internal partitions)" in browser.get("status")["says"]
         broker = browser.get("brokers/2")
-        assert (broker["holds"], broker["leads"], broker["behind"], broker["settings"]) == (12, 0, 12, None)
+        # The thirteenth replica is that of the cluster metadata.
+        assert [broker[name] for name in ("holds", "leads", "behind")] == [[13, True], [0, True], [13, True]]
+        assert (broker["replicas"]["total"], seen["brokers"][2]["replicas"], broker["settings"]) == (
+            13,
+            13,
+            None,
+        )
         for partition in browser.get("topics/orders")["partitions"]["rows"]:
             assert {each["broker"]: each["reason"] for each in partition["states"]}[2] == cause["reason"]

@@ -111,4 +111,4 @@ def test_the_trend_ignores_the_start_and_the_commits(lags, for_s, busy, expected
     for at, lag in enumerate(lags):
         series.add(at * 10, lag)
     group = processor("g", ("orders",), None, busy=busy, for_s=for_s)
-    assert _growth_per_s([group], SimpleNamespace(lag={"g": series})) == expected
+    assert _growth_per_s([group], SimpleNamespace(recent_lag={"g": series})) == expected

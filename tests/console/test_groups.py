@@ -33,7 +33,12 @@ def log(cluster: LocalCluster) -> Iterator[Log]:
 def test_a_group_shows_how_far_it_is_behind(log: Log, browser: Browser) -> None:
     until("the console lists the group", lambda: browser.get("groups")["rows"])
     row = browser.get("groups")["rows"][0]
-    assert (row["name"], row["members"], row["lag"], row["topics"]) == (NAME, 0, 4, ["orders"])
+    assert (row["name"], row["members"], row["lag"], row["topics"]) == (
+        NAME,
+        [0, True],
+        [4, True],
+        ["orders"],
+    )
     group = browser.get(f"group?name={quote(NAME)}")
     assert [(each["committed"], each["end"], each["lag"]) for each in group["offsets"]["rows"]] == [
         (6, 10, 4)

@@ -57,9 +57,9 @@ def test_wrong_parameters_are_refused(browser: Browser, query: str) -> None:
 
 def test_a_topic_shows_its_size_retention_and_groups(browser: Browser) -> None:
     row = browser.get("topics?search=b")["rows"][0]
-    assert (row["partitions"], row["records"], row["kept"]) == (2, 7, ["1m"])
-    assert row["size_bytes"] > 0
-    assert (row["groups"], row["lag"]) == ([{"group": "readers", "lag": 3, "doubt": ""}], 3)
+    assert (row["partitions"], row["records"], row["kept"]) == (2, [7, True], ["1m"])
+    assert row["size_bytes"][0] > 0
+    assert (row["groups"], row["lag"]) == ([{"group": "readers", "lag": [3, True], "doubt": ""}], 3)
 
 
 def test_one_topic_shows_partitions_and_settings(browser: Browser) -> None:

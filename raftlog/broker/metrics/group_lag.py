@@ -89,8 +89,8 @@ class GroupLag:
     async def refresh(self, samples: SeriesLimiter) -> None:
         """Add the lag and the consumed records of all groups to ``samples``.
 
-        The lag is the number of records from the committed offset, or from the first offset if there is none,
-        to the end of the partition. Partitions whose brokers do not respond are left out.
+        The lag is the number of offsets from the committed offset, or from the first offset if there is none,
+        to the end of the partition. Partitions without a leader are left out.
         """
         reads = await self._find_consumed_topics()
         spans = await self._find_spans({read.topic for read in reads})
@@ -184,8 +184,10 @@ class GroupLag:
 
         for response in filter(None, responses):
             async for row in self._turns.paced(response.replicas, _ROW_COST):
-                # Several replicas may report the same partition. Use the highest offsets, which are the
-                # leader's.
+                # A follower may lag far behind, and a replica that is out of service reports no offsets.
+                if row.role != "leader":
+                    continue
+                # A deposed leader may not know of its successor yet, so use the highest offsets.
                 known = spans[row.topic]
                 start, end = known.get(row.partition, (0, 0))
                 known[row.partition] = max(row.start_offset, start), max(row.committed_offset, end)
@@ -225,7 +227,9 @@ def _add_lag(samples: SeriesLimiter, read: _ConsumedTopic, spans: dict[int, Span
 
     # If there are too many series for each partition to have its own, one sample for the topic is cheaper.
     if lags and samples.merges_last_tag(c.GROUP_LAG):
-        samples.add(Sample(c.GROUP_LAG, (sum(lags.values()),), (read.group, read.topic, c.AGGREGATED_TAG)))
+        total = sum(lags.values())
+        if total or len(lags) == len(read.committed):  # A total of 0 must not hide an unknown lag.
+            samples.add(Sample(c.GROUP_LAG, (total,), (read.group, read.topic, c.AGGREGATED_TAG)))
         return
     for index, lag in lags.items():
         samples.add(Sample(c.GROUP_LAG, (lag,), (read.group, read.topic, str(index))))

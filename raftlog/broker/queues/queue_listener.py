@@ -34,6 +34,9 @@ class QueueListener(Protocol):
     def lost(self, worker: str, partition: int, tasks: Runs) -> None:
         """Notify a worker that it no longer holds these tasks."""
 
+    def unstarted(self, partition: int) -> Runs:
+        """Return the tasks that workers have received, but have not started."""
+
     def count_lost_attempts(self, worker: str, tasks: int) -> int:
         """Return how many failed attempts to record for a worker that has lost ``tasks`` tasks without
         finishing them.

@@ -480,6 +480,19 @@ class TaskQueue:
         leases = ((queue.partition, queue.leases.get(session.worker)) for queue in self._open_deliveries())
         session.read_marks({partition: own for partition, own in leases if own})
 
+    def unstarted(self, partition: int) -> Runs:
+        """Return the tasks that workers have received, but have not started."""
+        tasks = Runs()
+        queue = self._partitions[partition].queues.get(self._group) if partition in self._partitions else None
+        for worker, held in ({} if queue is None else queue.leases).items():
+            session = self._sessions.get(worker)
+            if session is None or partition not in session.unstarted:
+                continue
+            if session.marks:
+                self._process_task_notices(session)
+            tasks.update(held.common(session.unstarted.get(partition, Runs())))
+        return tasks
+
     def _track_unstarted_tasks(self, session: Session, rows: list[TakenTasks]) -> None:
         # Process the buffered marks first, because they refer to earlier deliveries.
         if session.marks and rows:

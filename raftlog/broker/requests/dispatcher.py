@@ -734,6 +734,7 @@ class RequestDispatcher:
             archive_unremoved="" if archive is None else archive.removal_fault,
             archive="" if archive is None else archive.bucket.url,
             archive_claimed_s=newest_cut_age_s,
+            archive_checked_s=-1 if archive is None else archive.check_age_s,
             archive_held_bytes=0 if cut_maker is None else cut_maker.held_bytes,
             archive_oldest_time_ms=0 if cut_maker is None else cut_maker.oldest_ms,
             knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,

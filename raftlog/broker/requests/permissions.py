@@ -657,7 +657,10 @@ def _filter_queues(
     if tasks and not may_read(rows[0]):
         tasks = [replace(task, failure=task.failure and reduced(task.failure)) for task in tasks]
     rows = [row if may_read(row) else replace(row, failures=list(map(reduced, row.failures))) for row in rows]
-    return queues.DescribeQueuesResponse(rows, tasks, dead)
+    partitions = [
+        (topic_id, index) for topic_id, index in response.partitions if user.sees_topic_id(topic_id)
+    ]
+    return queues.DescribeQueuesResponse(rows, tasks, dead, partitions)
 
 
 def _filter_schedules(

@@ -37,7 +37,7 @@ class TopicActivity(msgspec.Struct, frozen=True):
 
     topic: TopicDescription
     records_per_s: float | None
-    """The average write rate over the last minute, according to the records' timestamps."""
+    """The offsets per second over the last minute, by the records' timestamps. Markers have offsets too."""
     readers: list[Reader] | None
     """The consumer groups that read the topic, sorted by descending lag."""
 
@@ -98,7 +98,7 @@ async def _rates(
     views: dict[PartitionView, PartitionDescription] = {}
     rates: dict[str, float] = {}
     for topic in topics:
-        if any(partition.leader is None for partition in topic.partitions):
+        if any(partition.records is None for partition in topic.partitions):
             continue
         try:
             views |= {

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import asdict, replace
@@ -156,7 +157,7 @@ def _unread_by_partition(
         # The coordinator may still report unread records that have since been deleted, so drop its report if
         # the partition has no lag. Keep the report for a group that mirrors a topic (``log.mirror``), because
         # its lag may be out of date.
-        if not offset.lag and not mirrored_topic(group.name):
+        if offset.lag == 0 and not mirrored_topic(group.name):
             unread.pop((offset.topic, offset.partition), None)
     return unread
 
@@ -167,20 +168,17 @@ def _queue_as_group(status: GroupStatusRow, queues: Sequence[QueueDescription]) 
     In each partition, the offset below which all tasks are finished stands for the committed offset, and the
     tasks that are waiting or running stand for the lag.
     """
-    offsets = [
-        GroupOffsetDescription(
-            topic=queue.topic,
-            partition=partition.partition,
-            committed=partition.start,
-            end=partition.end,
-            lag=partition.waiting + partition.running,
-            metadata="",
-            member_id=None,
-        )
-        for queue in queues
-        if (queue.topic, queue.group) == (queue_topic_of(status), status.group_id)
-        for partition in queue.partitions
-    ]
+    offsets = []
+    for queue in queues:
+        if (queue.topic, queue.group) != (queue_topic_of(status), status.group_id):
+            continue
+        describe = partial(GroupOffsetDescription, queue.topic, metadata="", member_id=None)
+        offsets += [
+            describe(each.partition, committed=each.start, end=each.end, lag=each.waiting + each.running)
+            for each in queue.partitions
+        ]
+        offsets += [describe(index, committed=None, end=None, lag=None) for index in queue.unavailable]
+    offsets.sort(key=lambda offset: offset.partition)
     state = "stable" if status.presence == RUNNING else "empty"
     return GroupDescription(
         status.group_id,

@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
+from itertools import batched
 from math import inf
 from typing import ClassVar, Literal, NamedTuple, TypeAlias, TypeVar
 
@@ -94,6 +95,7 @@ R = TypeVar("R", bound=msgspec.Struct)
 ResetTo: TypeAlias = Literal["earliest", "latest"] | datetime | int | Mapping[PartitionName, Offset]
 
 
+CONCURRENT_GROUPS_MAX = 16
 MARKERS_MAX = 100
 """If a consumer group lags by at most this many offsets, the client reads them to check whether they hold
 only transaction markers. If so, the lag is reported as 0.
@@ -110,8 +112,10 @@ class _GroupPosition(NamedTuple):
     row: GroupRow
     members: list[MemberDescription]
     committed: dict[TopicPartition, GroupOffset]
-    spans: dict[TopicPartition, tuple[int, int]]
-    """For each partition, the offset at which the group resumes and the partition's end offset."""
+    spans: dict[TopicPartition, tuple[int, int] | None]
+    """For each partition, the offset at which the group resumes and the partition's end offset, or None if
+    it has no leader.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +153,7 @@ class GroupMethods(ClusterMethods):
     """The methods of a Log that administer consumer groups."""
 
     _describes_status: ClassVar[bool] = True
+    _waits_for_leaders: ClassVar[bool] = True
 
     async def groups(self) -> list[str]:
         """Return the sorted names of all consumer groups that have members or committed offsets."""
@@ -173,7 +178,8 @@ class GroupMethods(ClusterMethods):
         processors with ``order="none"`` or ``"key"``, although :meth:`groups` does not list them.
 
         Raises:
-            UnknownGroup, ConnectionLost, RequestTimeout.
+            UnknownGroup, ConnectionLost.
+            RequestTimeout: The group's coordinator or one of its partitions has no leader.
         """
         cluster = self._cluster
         described = await self._describe_consumer_group(group)
@@ -184,7 +190,9 @@ class GroupMethods(ClusterMethods):
             return described
 
         topic = queue_topic_of(status)
-        queues = [] if topic is None else await QueueAdmin(cluster).describe_queues(topic)
+        admin = QueueAdmin(cluster)
+        describe = admin.describe_queues if self._waits_for_leaders else admin.describe_available
+        queues = [] if topic is None else await describe(topic)
         letters = await count_dead_letters(cluster)
         topics = {row.topic_id: row for row in (await cluster.metadata(None, timeout=CALL_TIMEOUT_S)).topics}
         return with_status(described, status, topics=topics, queues=queues, dead_letter_survey=letters)
@@ -229,26 +237,39 @@ class GroupMethods(ClusterMethods):
     ) -> list[GroupOffsetDescription]:
         """Look up the start and the end of each partition, and describe the group's offset and lag in it."""
         views = [await self._partition(name) for name in partitions]
-        starts = await self._find_offsets(views, OFFSET_EARLIEST)
-        # The lookup also fills ``responses``. A response has the last stable offset and the end of the
-        # committed records, and the offsets between them are held back by an open transaction.
-        responses: dict[PartitionView, OffsetAnswer] = {}
-        ends = await OffsetFinder(self._cluster).find_each(views, OFFSET_LATEST, responses)
-        view_by_name = dict(zip(partitions, views, strict=True))
+        starts, ends = await asyncio.gather(
+            self._look_up(views, OFFSET_EARLIEST), self._look_up(views, OFFSET_LATEST)
+        )
+        available = {
+            name: view
+            for name, view in zip(partitions, views, strict=True)
+            if view in starts and view in ends
+        }
+        # A response has the last stable offset and the end of the committed records, and the offsets between
+        # them are held back by an open transaction.
         held_back = {
-            name: offsets_between(responses[view].offset, responses[view].committed_end)
-            for name, view in view_by_name.items()
+            name: offsets_between(ends[view].offset, ends[view].committed_end)
+            for name, view in available.items()
         }
 
         # A partition's *span* reaches from the offset at which the group resumes to the partition's end.
         spans = {
-            name: (next_offset(committed.get(name), start), end)
-            for name, start, end in zip(partitions, starts, ends, strict=True)
+            name: (next_offset(committed.get(name), starts[view].offset), ends[view].offset)
+            for name, view in available.items()
         }
-        fully_read = await self._find_fully_read(view_by_name, spans)
+        fully_read = await self._find_fully_read(available, spans)
+        all_spans = {name: spans.get(name) for name in partitions}
         return describe_offsets(
-            group, committed, members, spans=spans, fully_read=fully_read, held_back=held_back
+            group, committed, members, spans=all_spans, fully_read=fully_read, held_back=held_back
         )
+
+    async def _look_up(self, views: list[PartitionView], what: int) -> dict[PartitionView, OffsetAnswer]:
+        finder = OffsetFinder(self._cluster)
+        if not self._waits_for_leaders:
+            return await finder.find_available(views, what)
+        responses: dict[PartitionView, OffsetAnswer] = {}
+        await finder.find_each(views, what, responses)
+        return responses
 
     async def _find_fully_read(
         self, views: Mapping[TopicPartition, PartitionView], spans: Mapping[TopicPartition, tuple[int, int]]
@@ -747,10 +768,10 @@ class GroupAdmin(GroupMethods, OfCluster):
         # A small lag may consist only of transaction markers, which do not count. Finding that out takes a
         # read, so the results are cached.
         ranges_to_check = {
-            (name, start, end)
+            (name, *span)
             for position in positions
-            for name, (start, end) in position.spans.items()
-            if _may_hold_only_markers(partitions[name], start)
+            for name, span in position.spans.items()
+            if span is not None and _may_hold_only_markers(partitions[name], span[0])
         }
         is_empty_by_range = {} if empty_span_cache is None else empty_span_cache
         await self._update_empty_span_cache(is_empty_by_range, ranges_to_check)
@@ -821,20 +842,36 @@ class GroupAdmin(GroupMethods, OfCluster):
         await self._commit_rows(group, rows, CALL_TIMEOUT_S, NO_POINT)
 
 
+class OutageGroupAdmin(GroupAdmin):
+    """Describes groups without waiting for offline partitions, in which the lag is None."""
+
+    _waits_for_leaders = False
+
+
+class _OutageStatusAdmin(OutageGroupAdmin):
+    _describes_status = True
+
+
+def describe_group_now(log: HasProcessClient, group: str) -> GroupDescription:
+    """Describe a group as ``log.describe_group`` does, but with a lag of None in offline partitions."""
+    client = log._connected()
+    return client.io.call(_OutageStatusAdmin(client.cluster).describe_group(group))
+
+
 def describe_consumer_groups(log: HasProcessClient) -> list[GroupDescription]:
-    """Describe each group that ``log.groups()`` lists as ``log.describe_group`` does, in fewer requests.
+    """Describe each group that ``log.groups()`` lists as :func:`describe_group_now` does, in fewer requests.
 
     Raises:
         ConnectionLost, RequestTimeout.
     """
 
     async def describe(cluster: ClusterClient) -> list[GroupDescription]:
-        admin = GroupAdmin(cluster)
+        admin = OutageGroupAdmin(cluster)
         names = await admin.groups()
-        groups = [
-            group for name in names if (group := await admin._describe_consumer_group(name)) is not None
-        ]
-        queues = await QueueAdmin(cluster).describe_queues()
+        groups: list[GroupDescription] = []
+        for some_names in batched(names, CONCURRENT_GROUPS_MAX, strict=False):
+            groups += filter(None, await asyncio.gather(*map(admin._describe_consumer_group, some_names)))
+        queues = await QueueAdmin(cluster).describe_available()
         letters = await count_dead_letters(cluster)
         described = await with_all_statuses(
             cluster, groups, queues=queues, dead_letter_survey=letters, timeout=CALL_TIMEOUT_S
@@ -874,10 +911,11 @@ def _find_position(
         if name in partitions:  # A group may still have offsets of deleted topics.
             committed[name] = offset
 
-    spans = {}
+    spans: dict[TopicPartition, tuple[int, int] | None] = {}
     for name in partitions_of_group(committed, members, sizes):
         partition = partitions[name]
-        spans[name] = (next_offset(committed.get(name), partition.start_offset), partition.committed)
+        begin = next_offset(committed.get(name), partition.start_offset)
+        spans[name] = None if partition.records is None else (begin, partition.committed)
     return _GroupPosition(row, members, committed, spans)
 
 
@@ -887,7 +925,7 @@ def _describe_position(
     """Describe a group. A range of offsets that holds no readable record does not count as lag."""
     row, members, committed, spans = position
     fully_read = {
-        name for name, (start, end) in spans.items() if is_empty_by_range.get((name, start, end), False)
+        name for name, span in spans.items() if span and is_empty_by_range.get((name, *span), False)
     }
     offsets = describe_offsets(
         row.group_id, committed, members, spans=spans, fully_read=fully_read, held_back=held_back
@@ -914,4 +952,4 @@ def _may_hold_only_markers(partition: PartitionDescription, offset: int) -> bool
     """Return whether the rest of the partition from ``offset`` could consist only of transaction markers."""
     has_markers = partition.records != offsets_between(partition.start_offset, partition.committed)
     behind = offsets_between(offset, partition.committed)
-    return has_markers and partition.leader is not None and 0 < behind <= MARKERS_MAX
+    return has_markers and 0 < behind <= MARKERS_MAX

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from raftlog.client.admin.descriptions import ClusterDescription, TopicDescription
+from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription
 from raftlog.record.gap import offsets_between
 
 
@@ -52,15 +52,30 @@ def partition_rates(
     Without a leader, the end offset is that of a replica which may lag far behind, or 0 if no replica has
     responded. A rate from such an offset would count old records as new.
     """
-    ends = {
-        (topic.name, partition.index): partition.end_offset
+    earlier = {
+        (topic.name, partition.index): partition
         for topic in before
         for partition in topic.partitions
-        if partition.leader is not None
+        if _is_from_leader(partition)
     }
     return {
-        key: offsets_between(ends[key], partition.end_offset) / seconds
+        key: _new_records(earlier[key], partition) / seconds
         for topic in now
         for partition in topic.partitions
-        if (key := (topic.name, partition.index)) in ends and partition.leader is not None
+        if (key := (topic.name, partition.index)) in earlier and _is_from_leader(partition)
     }
+
+
+def _is_from_leader(partition: PartitionDescription) -> bool:
+    """Return whether the partition has a leader, and this client has reached it."""
+    return partition.leader is not None and partition.records is not None
+
+
+def _new_records(before: PartitionDescription, now: PartitionDescription) -> int:
+    """Return the number of new offsets, less those that transaction markers have taken."""
+
+    def offsets_without_records(partition: PartitionDescription) -> int:
+        return offsets_between(partition.start_offset, partition.committed) - (partition.records or 0)
+
+    new_markers = max(offsets_without_records(now) - offsets_without_records(before), 0)
+    return max(offsets_between(before.end_offset, now.end_offset) - new_markers, 0)

@@ -75,6 +75,8 @@ class StageRow(msgspec.Struct, frozen=True):
     frames: Frames = ()
     call_s: float | None = None
     batch_size: float | None = None
+    is_lag_complete: bool = True
+    """False if ``lag`` leaves out partitions that have no leader."""
 
 
 def describe_stages(groups: Sequence[GroupDescription]) -> list[StageRow]:
@@ -136,7 +138,12 @@ def row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
         # No worker has reported, but a ``regroup`` stage's sink follows from its group's name.
         sink = internal_topic_of(group.name) if pipeline_of_stage(group.name) else None
         return StageRow(
-            group.name, sources=_sources_of(group), sink=sink, lag=group.lag, holds_back=holds_back
+            group.name,
+            sources=_sources_of(group),
+            sink=sink,
+            lag=group.lag,
+            holds_back=holds_back,
+            is_lag_complete=not group.unavailable,
         )
     return StageRow(
         group.name,
@@ -154,6 +161,7 @@ def row_of(group: GroupDescription, *, holds_back: bool) -> StageRow:
         frames=processor.frames if processor.has_current_error else (),
         call_s=processor.call_s,
         batch_size=processor.batch_size,
+        is_lag_complete=not group.unavailable,
     )
 
 

@@ -337,7 +337,8 @@ class BlockingMethods(ABC):
         processors with ``order="none"`` or ``"key"``, although :meth:`groups` does not list them.
 
         Raises:
-            UnknownGroup, ConnectionLost, RequestTimeout.
+            UnknownGroup, ConnectionLost.
+            RequestTimeout: The group's coordinator or one of its partitions has no leader.
         """
         return self._call(self._admin().describe_group(group))
 
@@ -426,7 +427,8 @@ class BlockingMethods(ABC):
             topic: If given, describe only the queues of this topic.
 
         Raises:
-            UnknownTopic, ConnectionLost, RequestTimeout.
+            UnknownTopic, ConnectionLost.
+            RequestTimeout: A partition has no leader, so its tasks cannot be counted.
         """
         return self._call(self._admin().describe_queues(topic))
 
@@ -434,7 +436,8 @@ class BlockingMethods(ABC):
         """Describe one queue.
 
         Raises:
-            UnknownQueue, UnknownTopic, ConnectionLost, RequestTimeout.
+            UnknownQueue, UnknownTopic, ConnectionLost.
+            RequestTimeout: A partition has no leader, so its tasks cannot be counted.
         """
         return self._call(self._admin().describe_queue(topic, group))
 

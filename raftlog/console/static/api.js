@@ -2,13 +2,14 @@
 
 const KEY = "raftlog-token";
 
-/** Moves the token from the URL's fragment into local storage, where all tabs can use it. */
+/** Moves the token from the URL's fragment into local storage, where all tabs can use it. Returns whether there was one. */
 export function takeToken() {
   const given = new URLSearchParams(location.hash.slice(1)).get("token");
   if (given) {
     localStorage.setItem(KEY, given);
     history.replaceState(null, "", location.pathname + location.search);
   }
+  return Boolean(given);
 }
 
 /** A failed API request. `status` is the HTTP status, or 0 if the server could not be reached. */

@@ -85,7 +85,8 @@ document.addEventListener("click", (event) => {
   event.preventDefault();
   go(link.getAttribute("href"));
 });
-addEventListener("popstate", () => openPage());
+// The URL of a restarted console may differ only in its token, for which the browser does not load the page again.
+addEventListener("popstate", () => (takeToken() ? location.reload() : openPage()));
 
 // -- health --------------------------------------------------------------------------------------------------
 
@@ -108,8 +109,10 @@ async function lookAtHealth() {
       showsDeployments = status.shows_deployments;
       showNavigation();
     }
-    if (status.trouble) {
-      const last = status.at === null ? "" : ` The data shown is from ${time(status.at)}.`;
+    if (status.is_login_rejected) {
+      health = { state: "failing", title: "Login rejected", text: `${status.trouble}. Start the console again with a valid login.` };
+    } else if (status.trouble) {
+      const last = status.at === null ? "" : ` The last response came at ${time(status.at)}.`;
       health = { state: "failing", title: "No broker responds", text: `${status.trouble}.${last} The console keeps trying.` };
     } else {
       health = { state: status.state, title: SAYS[status.state], text: status.state === "well" ? "" : status.says, problems: status.problems };

@@ -4,7 +4,7 @@ import { state } from "./controls.js";
 import { h, svg } from "./dom.js";
 import { foldedGraph, isInTrouble } from "./flow_graph.js";
 import { layOut } from "./flow_layout.js";
-import { amount, count, counted, duration, rate } from "./format.js";
+import { count, counted, duration, rate, total } from "./format.js";
 import { queueLink } from "./pages/queues.js";
 import { groupLink } from "./pages/topics.js";
 
@@ -116,7 +116,7 @@ function namesOf({ kind, pipeline, stage, writes }) {
 
 /** Returns the figures of a group as [label, value] pairs. A brief box has only its lag. */
 function figuresOf({ kind, stage }, isBrief) {
-  const lag = [kind === "queue" ? "Tasks" : "Lag", kind === "mirror" && stage.state !== "working" ? "unknown" : amount(stage.lag)];
+  const lag = [kind === "queue" ? "Tasks" : "Lag", kind === "mirror" && stage.state !== "working" ? "unknown" : total([stage.lag, stage.is_lag_complete])];
   if (isBrief || (!stage.workers && !stage.state)) return [lag];
   const workers = ["Workers", count(stage.workers)];
   if (kind === "queue" || !stage.workers) return [lag, workers];

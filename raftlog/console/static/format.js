@@ -25,6 +25,12 @@ export function amount(number) {
 /** Formats a count with its noun, such as "1 topic" or "2 topics". */
 export const counted = (number, what) => `${amount(number)} ${what}${number === 1 ? "" : "s"}`;
 
+/** Formats a Total (util/totals.py), which is the sum of the known terms and whether that is all of them. */
+export const total = ([known, isComplete], format = amount) => (isComplete ? format(known) : known ? `≥\u00a0${format(known)}` : "?");
+
+/** Formats a figure that is null if it is unknown. */
+export const figure = (number, format = amount) => (number === null ? "?" : format(number));
+
 /** Names partitions that are offline, such as "partition 2, which has no leader". */
 export function withoutLeader(partitions) {
   if (partitions.length === 1) return `partition ${partitions[0]}, which has no leader`;

@@ -99,9 +99,10 @@ export class View {
     return again;
   }
 
-  /** Shows an error above the page's current content, or clears the error if `error` is null. */
+  /** Shows an error above the page's current content, which is dimmed, or clears the error if `error` is null. */
   fail(error) {
     if (error && error.status === undefined) console.error(error); // not an API failure, so a bug in the page
+    this.main.classList.toggle("outdated", Boolean(error));
     const shown = this.main.querySelector(":scope > .failure");
     if (!error || error.status === 0 || error.status === 401) return shown?.remove(); // the health banner shows these errors
     const text = error.message;
@@ -113,5 +114,6 @@ export class View {
   /** Closes the page, which aborts its requests and stops its polling. */
   close() {
     this.left.abort();
+    this.main.classList.remove("outdated");
   }
 }

@@ -294,7 +294,9 @@ class TaskSource:
             return False
 
         ends = self._ends
-        described = await QueueAdmin(self._cluster).describe_queue(self._work.source[0], self._work.group)
+        described = await QueueAdmin(self._cluster)._describe_queue_now(
+            self._work.source[0], self._work.group
+        )
         for partition in described.partitions:
             unfinished_count = partition.waiting + partition.running + partition.delayed
             if unfinished_count and partition.start < ends.get(partition.partition, 0):

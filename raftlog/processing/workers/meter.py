@@ -77,7 +77,7 @@ async def _measure_sources(cluster: ClusterClient, work: Work) -> Backlog:
     views = [view for topic in topics for view in topic.partitions]
     described = {(row.topic, row.partition) for row in rows}
     unread = [view for view in views if (view.topic, view.index) not in described]
-    lag = sum(row.lag for row in rows) + await _count_offsets(cluster, unread)
+    lag = sum(row.lag or 0 for row in rows) + await _count_offsets(cluster, unread)
 
     workers_max = _useful_workers_max(work, [len(topic.partitions) for topic in topics])
 

@@ -77,7 +77,7 @@ def test_lag_counts_all_records_if_no_offset_is_committed() -> None:
             assert topic.readers is not None
             assert [each.group for each in topic.readers] == ["never", "partly", "all"]
             health = str(raftlog.health(log, lag_max=19))
-            assert "group never is 20 records behind (not committed): " in health
+            assert "group never is 20 offsets behind (not committed): " in health
             assert "commit" in health
             assert raftlog.health(log, lag_max=20).state == "well"
         log.delete_records("orders", {("orders", 1): 5})

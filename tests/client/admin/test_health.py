@@ -240,8 +240,8 @@ def test_drain_without_a_destination_is_reported() -> None:
 
 def test_group_with_high_lag_is_reported() -> None:
     health = judge(cluster(), [topic()], [group(200_000)])
-    assert "group billing is 200,000 records behind and has no members" in str(health)
-    assert "2 groups are more than 100,000 records behind" in str(judge(cluster(), [], [group(200_000)] * 2))
+    assert "group billing is 200,000 offsets behind and has no members" in str(health)
+    assert "2 groups are more than 100,000 offsets behind" in str(judge(cluster(), [], [group(200_000)] * 2))
     assert judge(cluster(), [topic()], [group(200_000)], lag_max=200_000).state == "well"
     strange = msgspec.structs.replace(group(200_001), name="$(id)\x1b[2J")
     assert r"`raftlog groups describe $'$(id)\u001b[2J'`" in str(judge(cluster(), [topic()], [strange]))
@@ -277,7 +277,7 @@ def test_health_of_a_real_cluster(real: LocalCluster) -> None:
         producer.send_batch("orders", [b"x"] * 10, partition=0)
 
     def lags() -> None:
-        assert "readers is 10 records behind" in str(raftlog.health(real.log, lag_max=9).problems)
+        assert "readers is 10 offsets behind" in str(raftlog.health(real.log, lag_max=9).problems)
 
     until_passes(lags)
     for broker in (1, 2):

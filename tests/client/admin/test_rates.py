@@ -10,10 +10,19 @@ from raftlog.client.admin.rates import partition_rates
 
 def sample(*leaders_and_ends: tuple[int | None, int]) -> list[TopicDescription]:
     partitions = [
-        PartitionDescription(index, leader, [1, 2, 3], 1, 0, end, end, [])
+        PartitionDescription(index, leader, [1, 2, 3], 1, 0, end, end, [], records=end)
         for index, (leader, end) in enumerate(leaders_and_ends)
     ]
     return [TopicDescription("orders", "id", {}, partitions)]
+
+
+def test_a_rate_leaves_out_transaction_markers() -> None:
+    now = [
+        TopicDescription(
+            "orders", "id", {}, [PartitionDescription(0, 1, [1], 1, 0, 140, 140, [], records=120)]
+        )
+    ]
+    assert partition_rates(sample((1, 100)), now, 2.0) == {("orders", 0): 10.0}
 
 
 def test_a_rate_spans_a_change_of_the_leader() -> None:

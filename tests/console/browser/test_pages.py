@@ -141,7 +141,7 @@ def test_pages_show_the_correct_values(cluster: LocalCluster, pages: Pages, cons
         consumer.poll(timeout=PATIENCE_S)
         pages.open(console, "/groups?search=never", "not committed")
         pages.open(console, "/group?name=never", "lag is counted from the first record")
-        pages.open(console, "/topics/orders", "200 behind, not committed")
+        pages.open(console, "/topics/orders", "200 offsets behind, not committed")
         pages.open(console, "/topics", "unlimited")
 
 

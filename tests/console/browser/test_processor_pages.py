@@ -129,7 +129,9 @@ def test_a_chain_of_pipelines_can_be_followed(pages):
             names = [box.text.split("\n")[0] for box in sorted(boxes, key=lambda box: box.rect["x"])]
             assert names == ["clicks", "regroup by page", "views", "counts", "alarm", "alerts"]
             assert pages.texts(".pipeline .own .title") == ["regroup by page", "views"]
-            assert pages.text(".fact strong") == "7"
+            assert pages.text(".fact").split() == ["7", "offsets", "behind"]
+            lags = pages.texts("table[aria-label=Partitions] td:nth-child(3)")
+            assert sum(map(int, lags)) == 7, "the table must include the stage that lags"
             pages.find(".pipeline a", "counts").click()
             pages.wait_for("views", "[aria-label='Written by']")
             pages.find(".bars a", "alarm").click()

@@ -54,6 +54,8 @@ class Archive:
         """The size of the archived files that only older cluster snapshots still need. This broker deletes
         the files once those snapshots have expired.
         """
+        self.checked_at_s: float | None = None
+        """When this broker last finished a scan of the archived volume files, on the event loop's clock."""
         self.chunks: Final = ChunkCache(bucket, cache_bytes)
         self.losses: Final = MissingObjects(asyncio.get_running_loop().time)
 
@@ -90,6 +92,11 @@ class Archive:
             self._group_of_failed_upload = spec.topic_id, spec.partition
             raise
         self.bytes_written += volume.length
+
+    @property
+    def check_age_s(self) -> int:
+        """The seconds since ``checked_at_s``, or -1 if there has been no scan."""
+        return -1 if self.checked_at_s is None else int(asyncio.get_running_loop().time() - self.checked_at_s)
 
     @property
     def fault(self) -> str:

@@ -160,6 +160,7 @@ class ArchiveUpkeep:
             upkeep.bytes_kept_for_old_cuts for upkeep in upkeeps.values()
         )
         await self._scrub_volumes()
+        self._archive.checked_at_s = asyncio.get_running_loop().time()
         return requests
 
     def _tally_object(self, listed: ListedObject, items: dict[str, set[int]], sizes: Counter[str]) -> None:

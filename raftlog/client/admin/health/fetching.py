@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from raftlog.client.admin.dead_letter_counts import count_dead_letters
 from raftlog.client.admin.descriptions import (
@@ -15,7 +15,7 @@ from raftlog.client.admin.descriptions import (
     TopicDescription,
 )
 from raftlog.client.admin.group_status import with_all_statuses
-from raftlog.client.admin.groups import GroupAdmin
+from raftlog.client.admin.groups import CONCURRENT_GROUPS_MAX, GroupAdmin, OutageGroupAdmin
 from raftlog.client.admin.health.deployments import find_deployment_problems
 from raftlog.client.admin.health.report import Health, Problem
 from raftlog.client.admin.health.rules import judge
@@ -25,8 +25,6 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.errors import RaftlogError
-
-_CONCURRENT_GROUPS_MAX: Final = 16
 
 
 def check(log: HasProcessClient, lag_max: int = LAG_MAX, timeout: float = 10.0) -> Health:
@@ -82,7 +80,7 @@ def readers_of(log: HasProcessClient, cluster: ClusterDescription, timeout: floa
     client = log._connected()
     groups: list[GroupDescription] = []
     if _has_coordinators(cluster):
-        groups = client.io.call(_describe_groups(GroupAdmin(client.cluster), timeout))
+        groups = client.io.call(_describe_groups(OutageGroupAdmin(client.cluster), timeout))
     return client.io.call(survey_readers(client.cluster, cluster, groups, timeout))
 
 
@@ -108,7 +106,7 @@ def _has_coordinators(cluster: ClusterDescription) -> bool:
 
 async def _describe_groups(groups: GroupAdmin, timeout: float) -> list[GroupDescription]:
     described: list[GroupDescription] = []
-    slots = asyncio.Semaphore(_CONCURRENT_GROUPS_MAX)
+    slots = asyncio.Semaphore(CONCURRENT_GROUPS_MAX)
 
     async def describe(name: str) -> None:
         async with slots:

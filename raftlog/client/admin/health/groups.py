@@ -231,7 +231,7 @@ def _backlog_of_stage(
     if oldest is None or (oldest.oldest_s or 0.0) < BACKLOG_MAX_S:
         return
 
-    backlog = sum(offset.lag for offset in offsets)
+    backlog = sum(offset.lag or 0 for offset in offsets)
     # A stage that is ahead in a replay waits for a slower input on purpose, and gets other advice.
     do = _advice_if_ahead_in_replay(group, oldest.partition) or (
         "the topic grows until the stage catches up, so add workers or make its function faster"
@@ -264,13 +264,13 @@ def lagging_groups(survey: Survey) -> Iterator[Problem]:
     worst = max(far_behind, key=lambda group: group.lag)
     name = visible(worst.name)
     inspect_command = survey.command("raftlog groups describe", worst.name)
-    what = f"group {name} is {worst.lag:,} records behind"
+    what = f"group {name} is {worst.lag:,} offsets behind"
     if len(far_behind) > 1:
-        what = f"{len(far_behind)} groups are more than {lag_max:,} records behind, {name} by {worst.lag:,}"
+        what = f"{len(far_behind)} groups are more than {lag_max:,} offsets behind, {name} by {worst.lag:,}"
     elif not worst.members:
         what += " and has no members"
 
-    farthest = max(worst.offsets, key=lambda offset: offset.lag, default=None)
+    farthest = max(worst.offsets, key=lambda offset: offset.lag or 0, default=None)
     do = f"start more consumers, or see {inspect_command}"
     if mirrored_topic(worst.name):
         do = f"if the mirror is running but does not catch up with Kafka, add workers; see {inspect_command}"

@@ -101,8 +101,8 @@ class TopicPreviews(TopicMethods, OfCluster):
         """Preview :meth:`delete_topic`."""
         described = await self.describe_topic(name)
         topic_id = bytes.fromhex(described.topic_id)
-        led = [partition for partition in described.partitions if partition.leader is not None]
-        records = format_count(sum(partition.records for partition in led), "record")
+        led = [partition.records for partition in described.partitions if partition.records is not None]
+        records = format_count(sum(led), "record")
         if leaderless := len(described.partitions) - len(led):
             records += f", the unknown number in {format_count(leaderless, 'partition')} without a leader"
 

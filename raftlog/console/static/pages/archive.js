@@ -5,7 +5,7 @@ import { command, inlineCommand, problemList, shell, state } from "../controls.j
 import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { table } from "../table.js";
-import { brokerLink } from "./broker.js";
+import { brokerLink, responds } from "./broker.js";
 import { fact } from "./group.js";
 
 export function open(view) {
@@ -24,7 +24,8 @@ export function open(view) {
         "section",
         { class: "facts", "aria-label": "Key figures" },
         fact(seen.unsaved_s === null ? "?" : `${seen.is_exact ? "" : "≥ "}${duration(seen.unsaved_s)}`, "of writes would be lost if all disks failed now"),
-        fact(h("span", { class: seen.left_out ? "warn" : null }, count(seen.left_out)), "partitions have records missing from the archive"),
+        seen.left_out > 0 && fact(h("span", { class: "warn" }, count(seen.left_out)), "offline or damaged partitions lack even more"),
+        fact(lastChecked(seen.brokers.filter(responds)), "last verified, by listing and sample reads"),
         fact(count(seen.waiting_topics), "topics acknowledge only archived writes"),
       ),
       h("section", { class: "card" }, h("h2", {}, "Archive lag over the last 15 minutes"), chart({
@@ -36,8 +37,12 @@ export function open(view) {
   });
 }
 
+/** Says when these brokers had all checked their files in the archive. */
+const lastChecked = (brokers) =>
+  brokers.every((each) => each.checked_s !== null) ? `${duration(Math.max(...brokers.map((each) => each.checked_s)))} ago` : "not yet";
+
 function says(broker) {
-  if (broker.state === "lost") return "The broker does not respond.";
+  if (!responds(broker)) return "The broker does not respond.";
   const faults = [
     broker.taken_by && `Cluster ${broker.taken_by} has taken over the archive.`,
     broker.fault && `Cannot write to the archive: ${broker.fault}`,
@@ -51,5 +56,6 @@ function says(broker) {
 const COLUMNS = [
   { label: "Broker", cell: (each) => brokerLink(each.id) },
   { label: "State", cell: (each) => state(each.state) },
+  { label: "Last verified", wide: true, cell: (each) => (responds(each) ? lastChecked([each]) : "?") },
   { label: "Archive status", cell: says },
 ];

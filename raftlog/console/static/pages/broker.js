@@ -2,7 +2,7 @@
 
 import { inlineCommand, state } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, bytes, count, counted } from "../format.js";
+import { amount, bytes, counted, total } from "../format.js";
 import { settingTables } from "../settings.js";
 import { List } from "../table.js";
 import { fact } from "./group.js";
@@ -22,9 +22,9 @@ export function open(view) {
         "section",
         { class: "facts", "aria-label": "Key figures" },
         fact(state(broker.state), "state"),
-        fact(count(broker.holds), broker.holds === 1 ? "replica" : "replicas"),
-        fact(count(broker.leads), "of them are leaders"),
-        fact(h("span", { class: broker.behind ? "warn" : null }, count(broker.behind)), "of them are behind"),
+        fact(total(broker.holds), broker.holds[0] === 1 ? "replica" : "replicas"),
+        fact(total(broker.leads), "of them are leaders"),
+        fact(h("span", { class: broker.behind[0] ? "warn" : null }, total(broker.behind)), "of them are behind"),
         fact(broker.free_bytes === null ? "–" : bytes(broker.free_bytes), "free disk space"),
       ),
       h("section", {}, h("header", {}, h("h2", {}, "Replicas"), list.search("Search replicas")), list.table(broker.replicas, {
@@ -40,9 +40,11 @@ function settings(broker) {
   if (broker.settings) {
     return [settingTables(broker.settings), h("p", { class: "muted" }, "A broker gets its settings when it starts, from ", inlineCommand("raftlog start --config"), ".")];
   }
-  const why = broker.state === "lost" ? "The broker does not respond." : "The broker did not report its settings. You need the describe-configs permission on the cluster.";
+  const why = !responds(broker) ? "The broker does not respond." : "The broker did not report its settings. You need the describe-configs permission on the cluster.";
   return h("p", { class: "empty" }, why);
 }
+
+export const responds = ({ state }) => ["alive", "draining"].includes(state);
 
 export const brokerLink = (id) => h("a", { href: `/brokers/${id}`, "aria-label": `Broker ${id}` }, h("strong", {}, id));
 

@@ -4,7 +4,7 @@ import { chart, spark } from "../chart.js";
 import { link, state } from "../controls.js";
 import { h } from "../dom.js";
 import { flowSection } from "../flow.js";
-import { amount, count, counted, duration, rate, time } from "../format.js";
+import { amount, count, counted, duration, figure, rate, time, total } from "../format.js";
 import { resetGroup } from "../group_forms.js";
 import { List, table } from "../table.js";
 import { deadCount, processorState, SLOW, steady, withHeldBack } from "./groups.js";
@@ -29,11 +29,11 @@ export function open(view) {
       h(
         "section",
         { class: "facts", "aria-label": "Key figures" },
-        fact(amount(seen.lag), "records behind"),
+        fact(total(seen.lag), "offsets behind"),
         fact(...trendFact(seen)),
         seen.held_back > 0 && fact(amount(seen.held_back), "offsets held back by an open transaction"),
         group.processor ? fact(processorState(seen.processor), seen.processor === group.processor.state ? since(group.processor) : "in an earlier stage") : fact(state(seen.state), `epoch ${count(group.epoch)}`),
-        !isQueue && fact(count(seen.members), seen.members === 1 ? "member" : "members"),
+        !isQueue && fact(total(seen.members), seen.members[0] === 1 ? "member" : "members"),
         (group.processor || seen.dead > 0) && fact(deadCount(seen), seen.dead === 1 ? "dead letter" : "dead letters"),
       ),
       group.flow && flowSection(group.flow, unfolded, list.refresh),
@@ -42,15 +42,15 @@ export function open(view) {
       seen.dead > 0 && h("section", {}, h("h2", {}, "Dead letters"), table({
         columns: DEAD_LETTERS, rows: group.dead_letters, key: (each) => `${each.topic} ${each.dead_letter_topic}`, label: "Dead letters",
       })),
-      h("section", { class: "card" }, h("h2", {}, "Lag in records over the last hour"), chart({
+      h("section", { class: "card" }, h("h2", {}, "Lag in offsets over the last hour"), chart({
         lines: [{ label: "lag", points: seen.history }], format: rate, label: "Lag", span: 3600,
       })),
       !isQueue && h("section", {}, h("h2", {}, "Members"), table({
         columns: MEMBERS, rows: group.members, key: (member) => member.id, label: "Members",
-        empty: "The group has no members right now.",
+        empty: seen.members[1] ? "The group has no members right now." : "The members are unknown, because the coordinator does not respond.",
       })),
       h("section", {}, h("header", {}, h("h2", {}, "Partitions"), list.search("Search partitions")), list.table(group.offsets, {
-        columns: PARTITIONS, key: (each) => `${each.topic} ${each.partition}`, label: "Partitions", what: "partition",
+        columns: PARTITIONS, key: (each) => `${each.group} ${each.topic} ${each.partition}`, label: "Partitions", what: "partition",
         empty: "The group has no offsets.",
       })),
     );
@@ -60,7 +60,8 @@ export function open(view) {
 /** Renders a key figure with its caption, optionally as a link. */
 export const fact = (value, what, href) => h(href ? "a" : "div", { class: "fact", href }, h("strong", {}, value), h("span", {}, what));
 
-function trendFact({ lag, trend, doubt, held_back }) {
+function trendFact({ lag: [lag, isComplete], trend, doubt, held_back }) {
+  if (!isComplete) return [doubt, "a partition has no leader"];
   if (doubt === "lag unknown") return [doubt, "the mirror is not reading Kafka"];
   if (doubt === "partly hidden") return [doubt, "it reads topics that you may not see"];
   if (doubt) return [doubt, "lag is counted from the first record"];
@@ -162,7 +163,7 @@ const MEMBERS = [
       return held.length ? held.map(([topic, indices], at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic), ` ${ranges(indices)}`]) : "none";
     },
   },
-  { label: "Lag", right: true, cell: (member) => amount(member.lag) },
+  { label: "Lag", right: true, cell: (member) => total(member.lag) },
   { label: "Process", wide: true, cell: (member) => h("code", {}, member.client) },
   { label: "Host", wide: true, cell: (member) => h("code", {}, member.host) },
 ];
@@ -181,10 +182,10 @@ export function ranges(numbers) {
 const PARTITIONS = [
   { name: "topic", label: "Topic", sorts: true, cell: (each) => h("a", { href: `/topics/${each.topic}` }, each.topic) },
   { name: "partition", label: "Partition", sorts: true, cell: (each) => each.partition },
-  { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => withHeldBack(amount(each.lag), each) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (each) => withHeldBack(figure(each.lag), each) },
   { label: "Oldest unread", right: true, wide: true, cell: (each) => (each.oldest_s === null ? "–" : duration(each.oldest_s)) },
   { label: "Last hour", wide: true, cell: (each) => spark(each.history, `Lag of partition ${each.partition} over the last hour`) },
   { name: "committed", label: "Committed", right: true, wide: true, sorts: true, cell: (each) => (each.committed === null ? h("span", { class: "muted" }, "not committed") : count(each.committed)) },
-  { name: "end", label: "End", right: true, wide: true, sorts: true, cell: (each) => count(each.end) },
-  { name: "member_id", label: "Member", wide: true, sorts: true, cell: (each) => (each.member ? h("code", {}, short(each.member)) : "–") },
+  { name: "end", label: "End", right: true, wide: true, sorts: true, cell: (each) => figure(each.end, count) },
+  { name: "member", label: "Member", wide: true, sorts: true, cell: (each) => (each.member ? h("code", {}, short(each.member)) : "–") },
 ];

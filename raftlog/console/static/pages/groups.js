@@ -3,7 +3,7 @@
 import { spark } from "../chart.js";
 import { state } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, count, duration, rate } from "../format.js";
+import { amount, duration, rate, total } from "../format.js";
 import { List } from "../table.js";
 import { groupLink } from "./topics.js";
 
@@ -24,10 +24,10 @@ export function open(view) {
   });
 }
 
-/** A lag that changes by fewer records per second than this is considered steady. */
+/** A lag that changes by fewer offsets per second than this is considered steady. */
 export const SLOW = 0.05;
 
-/** A growing lag is highlighted only if it exceeds this number of records. */
+/** A growing lag is highlighted only if it exceeds this number of offsets. */
 const FEW = 1000;
 
 /** Describes a lag that does not change. A group that keeps up with a live topic always has a small one. */
@@ -38,7 +38,7 @@ export const withHeldBack = (figure, { held_back }) =>
   held_back ? h("span", {}, figure, h("span", { class: "warn", title: "Consumers cannot read these offsets until an open transaction ends" }, ` (${amount(held_back)} held back)`)) : figure;
 
 /** Describes the trend of a group's lag in words. */
-function trend({ lag, trend, doubt, held_back }) {
+function trend({ lag: [lag], trend, doubt, held_back }) {
   if (doubt) return doubt;
   if (!lag) return held_back ? "held back" : "up to date";
   if (trend === null) return "too early to say";
@@ -58,9 +58,9 @@ const COLUMNS = [
   { name: "state", label: "State", wide: true, sorts: true, cell: (group) => state(group.state) },
   { label: "Processor", cell: (group) => (group.processor ? processorState(group.processor) : "–") },
   { name: "dead", label: "Dead", right: true, wide: true, sorts: true, cell: deadCount },
-  { name: "members", label: "Members", right: true, wide: true, sorts: true, cell: (group) => count(group.members) },
-  { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => withHeldBack(amount(group.lag), group) },
-  { name: "trend", label: "Trend", sorts: true, cell: (group) => h("span", { class: group.trend > SLOW && group.lag > FEW ? "warn" : "muted" }, trend(group)) },
+  { name: "members", label: "Members", right: true, wide: true, sorts: true, cell: (group) => total(group.members) },
+  { name: "lag", label: "Lag", right: true, sorts: true, cell: (group) => withHeldBack(total(group.lag), group) },
+  { name: "trend", label: "Trend", sorts: true, cell: (group) => h("span", { class: group.trend > SLOW && group.lag[0] > FEW ? "warn" : "muted" }, trend(group)) },
   { label: "Last hour", wide: true, cell: (group) => spark(group.history, `Lag of ${group.name} over the last hour`) },
   { label: "Topics", wide: true, cell: (group) => group.topics.slice(0, 3).map((topic, at) => [at ? ", " : "", h("a", { href: `/topics/${topic}` }, topic)]).concat(group.topics.length > 3 ? [` and ${group.topics.length - 3} more`] : []) },
 ];

@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { amount, count, duration, rate } from "../format.js";
 import { List, table } from "../table.js";
 import { fact, FAILURE } from "./group.js";
-import { age, dead, queueLink, workers } from "./queues.js";
+import { age, dead, queueLink, tasksIn, workers } from "./queues.js";
 
 export function open(view) {
   const { topic, group } = view.query;
@@ -21,9 +21,9 @@ export function open(view) {
         "section",
         { class: "facts", "aria-label": "Key figures" },
         fact(dead(seen), seen.dead === 1 ? "dead letter" : "dead letters", queueLink(seen, "/dead-letters")),
-        ["waiting", "running", "delayed"].map((state) => fact(amount(seen[state]), state, link("/tasks", { topic, group, state }))),
-        fact(amount(seen.failed), "of these have failed before"),
-        fact(age(seen.oldest_s), "age of the oldest task"),
+        ["waiting", "running", "delayed"].map((state) => fact(tasksIn(seen, state), state, link("/tasks", { topic, group, state }))),
+        fact(tasksIn(seen, "failed"), "of these have failed before"),
+        fact(age(seen), "age of the oldest task"),
         fact(workers(seen), seen.workers === 1 ? "worker" : "workers"),
       ),
       queue.failing_tasks.length > 0 && h("section", {}, h("h2", {}, "Failing tasks"), table({
@@ -34,11 +34,11 @@ export function open(view) {
       })),
       h("section", {}, h("h2", {}, "Workers"), table({
         columns: WORKERS, rows: queue.workers, key: ([name]) => name, label: "Workers",
-        empty: "The queue has no workers right now.",
+        empty: seen.unavailable.length ? "No leader reports a worker." : "The queue has no workers right now.",
       })),
       h("section", {}, h("h2", {}, "Settings"), table({
         columns: SETTINGS, rows: Object.entries(queue.settings ?? {}), key: ([name]) => name, label: "Settings",
-        empty: "No worker has stored its settings yet.",
+        empty: queue.partitions.total ? "No worker has stored its settings yet." : "Unknown during the outage.",
       })),
       h("section", {}, h("h2", {}, "Partitions"), list.table(queue.partitions, {
         columns: PARTITIONS, key: (each) => each.partition, label: "Partitions", what: "partition",
@@ -49,7 +49,7 @@ export function open(view) {
 
 /** Renders the header and tabs of a queue's three pages. `numbers` overrides the sampled counts with newer ones. */
 export function queueHead(queue, here, numbers = {}) {
-  const { tasks = queue.waiting + queue.running + queue.delayed, letters = queue.dead } = numbers;
+  const { tasks = queue.unavailable?.length ? null : queue.waiting + queue.running + queue.delayed, letters = queue.dead } = numbers;
   const tab = (name, path, number, isBad) => ({ name, href: queueLink(queue, path), number, isBad, isHere: path === here });
   return [
     h("nav", { class: "trail", "aria-label": "Breadcrumb" }, h("a", { href: "/queues" }, "Queues")),

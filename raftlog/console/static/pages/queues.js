@@ -3,7 +3,7 @@
 import { spark } from "../chart.js";
 import { link } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, count, duration } from "../format.js";
+import { amount, duration, total } from "../format.js";
 import { List } from "../table.js";
 
 export function open(view) {
@@ -23,10 +23,16 @@ export function open(view) {
   });
 }
 
-export const age = (seconds) => (seconds === null ? "–" : duration(seconds));
+export const age = ({ oldest_s, unavailable }) => (oldest_s === null ? (unavailable.length ? "?" : "–") : total([oldest_s, !unavailable.length], duration));
+
+/** Formats one of a queue's counts, which leave out the partitions that have no leader. */
+export const tasksIn = (queue, name) => total([queue[name], !queue.unavailable.length]);
 
 /** Renders a queue's number of workers, as a warning if tasks are waiting and there are no workers. */
-export const workers = ({ workers, waiting }) => h("span", { class: !workers && waiting ? "warn" : null }, workers ? count(workers) : "none");
+export function workers(queue) {
+  if (queue.workers || queue.unavailable.length) return tasksIn(queue, "workers");
+  return h("span", { class: queue.waiting ? "warn" : null }, "none");
+}
 
 /** Renders a queue's number of dead letters. */
 export const dead = (queue) => (queue.dead === null ? h("span", { title: "Unknown: the leader of the dead-letter topic did not report a count" }, "?") : h("span", { class: queue.dead ? "bad" : null }, amount(queue.dead)));
@@ -37,11 +43,11 @@ const COLUMNS = [
   { name: "topic", label: "Queue", sorts: true, cell: (queue) => h("a", { href: queueLink(queue), class: "name" }, queue.topic) },
   { name: "group", label: "Group", wide: true, sorts: true, cell: (queue) => queue.group },
   { name: "dead", label: "Dead", right: true, sorts: true, cell: (queue) => h("a", { href: queueLink(queue, "/dead-letters"), title: "Show the dead letters" }, dead(queue)) },
-  { name: "waiting", label: "Waiting", right: true, sorts: true, cell: (queue) => amount(queue.waiting) },
-  { name: "running", label: "Running", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.running) },
-  { name: "delayed", label: "Delayed", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.delayed) },
-  { name: "failed", label: "Failed before", right: true, wide: true, sorts: true, cell: (queue) => amount(queue.failed) },
-  { name: "oldest_s", label: "Oldest", right: true, wide: true, sorts: true, cell: (queue) => age(queue.oldest_s) },
+  { name: "waiting", label: "Waiting", right: true, sorts: true, cell: (queue) => tasksIn(queue, "waiting") },
+  { name: "running", label: "Running", right: true, wide: true, sorts: true, cell: (queue) => tasksIn(queue, "running") },
+  { name: "delayed", label: "Delayed", right: true, wide: true, sorts: true, cell: (queue) => tasksIn(queue, "delayed") },
+  { name: "failed", label: "Failed before", right: true, wide: true, sorts: true, cell: (queue) => tasksIn(queue, "failed") },
+  { name: "oldest_s", label: "Oldest", right: true, wide: true, sorts: true, cell: age },
   { name: "workers", label: "Workers", right: true, sorts: true, cell: workers },
   { label: "Last hour", wide: true, cell: (queue) => spark(queue.history, `Unfinished tasks in ${queue.topic} over the last hour`) },
 ];

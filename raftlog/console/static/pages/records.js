@@ -4,7 +4,7 @@ import { download, lines } from "../api.js";
 import { markerOf } from "../content.js";
 import { button, command, link, shell } from "../controls.js";
 import { h, update } from "../dom.js";
-import { count, counted, withoutLeader } from "../format.js";
+import { count, counted, total, withoutLeader } from "../format.js";
 import { heads, isRecord, keyWidth, recordRow } from "../record.js";
 import { sendRecord } from "../send.js";
 
@@ -53,7 +53,7 @@ function choose(view) {
   const refresh = view.live(async () => {
     const found = await view.get("topics", { search: input.value, rows: 20 });
     update(list, found.rows.length
-      ? found.rows.map(({ name, records }) => h("li", { key: name }, h("a", { href: `/records?topic=${encodeURIComponent(name)}` }, h("strong", {}, name), h("span", {}, counted(records, "record")))))
+      ? found.rows.map(({ name, records }) => h("li", { key: name }, h("a", { href: `/records?topic=${encodeURIComponent(name)}` }, h("strong", {}, name), h("span", {}, total(records, (known) => counted(known, "record"))))))
       : h("li", { class: "muted" }, "No matching topic."));
   });
 }

@@ -3,7 +3,7 @@
 import { chart } from "../chart.js";
 import { button, state } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, bytes, count, counted, rate } from "../format.js";
+import { bytes, count, counted, figure, rate, total } from "../format.js";
 import { sendRecord } from "../send.js";
 import { settingTables } from "../settings.js";
 import { List } from "../table.js";
@@ -33,9 +33,9 @@ export function open(view) {
       h(
         "section",
         { class: "facts", "aria-label": "Key figures" },
-        fact(amount(seen.records), "records"),
+        fact(total(seen.records), "records"),
         fact(seen.rate === null ? "–" : `${rate(seen.rate)}/s`, "written"),
-        fact(bytes(seen.size_bytes), "stored per replica"),
+        fact(total(seen.size_bytes, bytes), "stored per replica"),
         fact(`${count(seen.partitions)} × ${seen.replicas}`, "partitions × replicas"),
         fact(retention(seen), "retention"),
       ),
@@ -48,7 +48,7 @@ export function open(view) {
           h("h2", {}, "Records per second"),
           chart({ lines: [{ label: "written", points: topic.traffic }], format: rate, label: "Records per second", span: 900 }),
         ),
-        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(name, topic.groups), writers(topic.writers)),
+        h("div", { class: "card" }, h("h2", {}, "Read by"), groups(name, topic.groups, seen.has_all_groups), writers(topic.writers)),
       ),
       h("section", {}, h("header", {}, h("h2", {}, "Partitions"), h("a", { href: `/transactions?topic=${name}` }, "Open transactions")), list.table(topic.partitions, {
         columns: partitions(name), key: (each) => each.index, label: "Partitions", what: "partition",
@@ -64,17 +64,23 @@ const writers = (names) =>
     h("p", { class: "readers", "aria-label": "Written by" }, names.map((name) => h("a", { key: name, href: groupLink(name) }, name))),
   ];
 
-function groups(topic, found) {
-  if (!found.length) return h("p", { class: "muted" }, "No group has read this topic.");
-  const most = Math.max(...found.map(({ lag }) => lag), 1);
-  const behind = (reader) => (reader.is_queue ? `${counted(reader.lag, "task")} not finished` : `${amount(reader.lag)} behind${doubted(reader)}`);
+function behind(reader) {
+  const [lag, isComplete] = reader.lag;
+  if (!lag) return !isComplete ? "unknown" : reader.held_back ? "held back" : "up to date";
+  const what = (known) => (reader.is_queue ? `${counted(known, "task")} not finished` : `${counted(known, "offset")} behind`);
+  return total(reader.lag, what) + doubted(reader);
+}
+
+function groups(topic, found, hasAll) {
+  if (!found.length) return h("p", { class: "muted" }, hasAll ? "No group has read this topic." : "Unknown during the outage.");
+  const most = Math.max(...found.map(({ lag: [known] }) => known), 1);
   return h("ul", { class: "bars" }, found.map((reader, at) =>
     h(
       "li",
       { key: `${at} ${reader.group}` },
       h("span", {}, h("a", { href: readerLink(topic, reader) }, reader.group), deadBadge(topic, reader)),
-      h("span", {}, reader.lag ? behind(reader) : "up to date"),
-      h("meter", { max: most, value: reader.lag, "aria-hidden": "true" }),
+      h("span", {}, behind(reader)),
+      h("meter", { max: most, value: reader.lag[0], "aria-hidden": "true" }),
     ),
   ));
 }
@@ -99,8 +105,8 @@ const partitions = (topic) => [
     cell: (each) => (each.leader === null ? h("span", { class: "bad" }, "none") : h("a", { href: `/brokers/${each.leader}` }, `broker\u00a0${each.leader}`)),
   },
   { label: "Replicas on", cell: replicas },
-  { name: "records", label: "Records", right: true, sorts: true, cell: (each) => withHeldBack(amount(each.records), each) },
-  { label: "Offsets", right: true, wide: true, cell: (each) => `${count(each.start_offset)} – ${count(each.end_offset)}` },
-  { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (each) => bytes(each.size_bytes) },
+  { name: "records", label: "Records", right: true, sorts: true, cell: (each) => withHeldBack(figure(each.records), each) },
+  { label: "Offsets", right: true, wide: true, cell: (each) => (each.records === null ? "?" : `${count(each.start_offset)} – ${count(each.end_offset)}`) },
+  { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (each) => figure(each.size_bytes, bytes) },
   { name: "rate", label: "Records/s", right: true, wide: true, sorts: true, cell: (each) => (each.rate === null ? "–" : rate(each.rate)) },
 ];

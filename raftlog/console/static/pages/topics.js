@@ -2,7 +2,7 @@
 
 import { button, link } from "../controls.js";
 import { h } from "../dom.js";
-import { amount, bytes, count, counted, rate } from "../format.js";
+import { amount, bytes, count, counted, rate, total } from "../format.js";
 import { List } from "../table.js";
 import { createTopic } from "../topic_forms.js";
 
@@ -49,8 +49,8 @@ const COLUMNS = [
     ],
   },
   { name: "partitions", label: "Partitions", right: true, wide: true, sorts: true, cell: (topic) => `${count(topic.partitions)} × ${topic.replicas}` },
-  { name: "records", label: "Records", right: true, wide: true, sorts: true, cell: (topic) => amount(topic.records) },
-  { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (topic) => bytes(topic.size_bytes) },
+  { name: "records", label: "Records", right: true, wide: true, sorts: true, cell: (topic) => total(topic.records) },
+  { name: "size_bytes", label: "Size", right: true, wide: true, sorts: true, cell: (topic) => total(topic.size_bytes, bytes) },
   { name: "rate", label: "Records/s", right: true, sorts: true, cell: (topic) => (topic.rate === null ? "–" : rate(topic.rate)) },
   { name: "retention", label: "Retention", wide: true, cell: retention },
   { name: "lag", label: "Groups and their lag", sorts: true, right: false, cell: readers },
@@ -60,14 +60,14 @@ const COLUMNS = [
 export const doubted = ({ doubt }) => (doubt ? `, ${doubt}` : "");
 
 function readers(topic) {
-  if (!topic.groups.length) return h("span", { class: "muted" }, "no group");
+  if (!topic.groups.length) return h("span", { class: "muted" }, topic.has_all_groups ? "no group" : "?");
   return h(
     "div",
     { class: "readers" },
     topic.groups.map((reader, at) => h(
       "span",
       { key: `${at} ${reader.group}` },
-      h("a", { href: readerLink(topic.name, reader) }, reader.group, " ", h("span", { class: "lag" }, reader.is_queue ? counted(reader.lag, "task") : amount(reader.lag), doubted(reader))),
+      h("a", { href: readerLink(topic.name, reader) }, reader.group, " ", h("span", { class: "lag" }, total(reader.lag, reader.is_queue ? (tasks) => counted(tasks, "task") : amount), doubted(reader))),
       deadBadge(topic.name, reader),
     )),
     topic.more_groups > 0 && h("a", { href: `/topics/${topic.name}` }, `and ${count(topic.more_groups)} more`),

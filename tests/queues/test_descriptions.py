@@ -1,0 +1,71 @@
+"""Tests that a queue's description means what it says."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+
+import pytest
+from waiting import PATIENCE_S, until
+
+from raftlog.queues import receiver
+from raftlog.testing import LocalCluster
+from tests.queues.queue_world import TOPIC, QueueWorld
+
+
+@pytest.fixture
+def world() -> Iterator[QueueWorld]:
+    with QueueWorld(3) as world:
+        yield world
+
+
+@pytest.fixture
+def cluster() -> Iterator[LocalCluster]:
+    with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.mark.slow
+def test_a_task_that_is_fetched_but_not_started_is_waiting(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Make the worker fetch ahead and keep what it has fetched, as it does after quick tasks.
+    monkeypatch.setattr(receiver.TaskReceiver, "chunk_size", property(lambda self: self.wanted))
+    monkeypatch.setattr(receiver, "PREFETCH_S", PATIENCE_S)
+    has_started = threading.Event()
+    may_end = threading.Event()
+
+    def run(task) -> None:
+        if task.value == b"long":
+            has_started.set()
+            may_end.wait(PATIENCE_S)
+
+    log = cluster.log
+    log.create_topic(TOPIC)
+    with log.queue(TOPIC) as queue:
+        queue.put_many([b"quick"] * 1000)
+        ids = queue.put_many([b"long"] + [b"quick"] * 5)
+        worker = threading.Thread(target=lambda: queue.work(run, threads=1, until="end"))
+        worker.start()
+        try:
+            assert has_started.wait(PATIENCE_S)
+            until("the quick tasks have finished", lambda: log.describe_queue(TOPIC).size == 6)
+            described = cluster.log.describe_queue(TOPIC)
+            assert (described.running, described.waiting) == (1, 5)
+            assert [queue.status(task_id) for task_id in ids] == ["running"] + ["waiting"] * 5
+        finally:
+            may_end.set()
+            worker.join()
+
+
+def test_the_age_of_the_oldest_task_includes_the_time_before_a_restart(world: QueueWorld) -> None:
+    world.put(b"old")
+    world.loop.run_for(20)
+    brokers = list(world.cluster.brokers)
+    for broker_id in brokers:
+        world.cluster.kill_broker(broker_id)
+    world.loop.run_for(100)
+    for broker_id in brokers:
+        world.cluster.start_broker(broker_id)
+    world.cluster.exchange_addresses()
+    assert world.use(lambda log: log.describe_queue(TOPIC)).oldest_s == pytest.approx(125, abs=5)
