@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from raftlog.cli.questions import ask
 from raftlog.cli.restoring import with_restore_point
 from raftlog.cli.session import say
+from raftlog.errors import ConfigError
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -33,6 +34,8 @@ def confirm_and_apply[T](
     from raftlog.client.admin.previews.preview import check_unchanged
 
     preview = log._call(make_preview())
+    if asks and preview.obstacle:  # Without a question, the change itself is rejected.
+        raise ConfigError(preview.obstacle)
     if asks and preview.says:
         say(preview.says)
     for warning in preview.warnings:

@@ -39,6 +39,7 @@ To add a page called "Greetings":
 
 To let a page change the cluster, write an action in ``actions/``, add it to ``ACTIONS`` in
 ``action_routes.py``, and open its dialog with ``act`` from ``static/action.js``.
+``tests/console/browser/test_changing_cluster.py`` changes the cluster while that dialog is open.
 ``tests/console/test_actions.py`` runs both the action and its equivalent shell command, and compares their
 effects.
 

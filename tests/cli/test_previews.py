@@ -44,6 +44,13 @@ def test_a_reset_skips_only_the_records_that_it_counted(cluster, name, confirm) 
     assert committed(cluster.log, name) == [3]
 
 
+def test_a_reset_asks_nothing_while_the_group_has_members(cluster, name, confirm) -> None:
+    with cluster.log.consumer(name, group=name) as consumer:
+        consumer.poll(timeout=PATIENCE_S)
+        result = confirm(f"groups reset {name} {name} --to latest", pytest.fail)
+    assert (result.exit_code, "1 active member" in result.stderr) == (1, True)
+
+
 @pytest.mark.parametrize("command", ["reset", "delete"])
 def test_a_group_that_has_moved_is_left_alone(cluster, name, confirm, command) -> None:
     arguments = f"{name} {name} --to earliest" if command == "reset" else name

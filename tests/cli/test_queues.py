@@ -13,7 +13,7 @@ from waiting import PATIENCE_S, until
 from raftlog import Log
 from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import ClusterDescription
-from raftlog.client.admin.queues import QueueDescription
+from raftlog.client.admin.queues import QueueDescription, QueueMethods
 from raftlog.testing.local_cluster import LocalCluster
 from tests.cli.cli_kit import ok
 
@@ -67,7 +67,7 @@ def test_an_interrupted_change_of_a_queue_asks_to_be_repeated(
     ok(run("topics", "create", "mails"))
     with Log(cluster.bootstrap) as log, log.queue("mails") as queue:
         queue.put(b"x")
-    monkeypatch.setattr(Log, f"{command[0]}_queue", Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(QueueMethods, "_alter_queue", Mock(side_effect=KeyboardInterrupt))
     assert run("queues", *command, "mails", "--yes").exit_code != 0
     assert "in only some of its partitions; run the command again" in capfd.readouterr().err
     ok(run("topics", "delete", "mails", "--yes"))

@@ -104,14 +104,19 @@ def console_command(environment: Mapping[str, str]) -> Iterator[ConsoleProcess]:
 
 
 def make_dead_letters(
-    log: Log, topic: str, values: list[bytes | None], reason: str = "no such codec", group: str = "workers"
+    log: Log,
+    topic: str,
+    values: list[bytes | None],
+    reason: str = "no such codec",
+    group: str = "workers",
+    source: str | None = None,
 ) -> list[str]:
     """Enqueue tasks and fail them so that they become dead letters. Return the task ids.
 
-    The value None fails a task that is already waiting.
+    The value None fails a task that is already waiting. ``source`` is a custom dead-letter topic.
     """
     ids = []
-    with log.queue(topic, group=group, retries=0) as queue:
+    with log.queue(topic, group=group, retries=0, **({"dead_letters": source} if source else {})) as queue:
         for value in values:
             if value is not None:
                 queue.put(value)

@@ -161,6 +161,17 @@ def test_a_processors_dead_letter_runs_again_only_in_its_group(cluster, writer: 
     assert (seen, log.dead_letters("parsed"), log.describe_group("bystander").lag) == ([b"a"], [], 0)
 
 
+@pytest.mark.slow
+def test_a_queue_leaves_the_dead_letters_of_another_queue_in_a_shared_topic(cluster, writer: Browser) -> None:
+    for topic in ("left", "right"):
+        cluster.log.create_topic(topic)
+        make_dead_letters(cluster.log, topic, [b"a"], source="failures")
+    owner = writer.get("dead-letters/owner?topic=left&group=workers")
+    assert owner == {"is_queue": True, "source": None, "usual_source": "failures"}
+    writer.act("remove-letters", topic="left", group="workers", letter="all", source=owner["source"])
+    assert [len(cluster.log.dead_letters(topic)) for topic in ("left", "right")] == [0, 1]
+
+
 def test_a_copy_does_not_promise_a_timestamp_that_the_topic_replaces(cluster, browser: Browser) -> None:
     cluster.log.create_topic("stamped", config={"message_timestamp_type": "LogAppendTime"})
     write(cluster.log, "stamped", 1)

@@ -194,18 +194,23 @@ class Operator:
         self.recovered.update(self.numbers(f"copy-{point}"))
 
     def delete_group(self) -> None:
-        self.spoil_group("deleting", "raftlog groups delete {}")
+        self.spoil_group("deleting", "raftlog groups delete {}".format)
 
     def reset_group(self) -> None:
         to = self.random.choice(["earliest", "latest"])
-        self.spoil_group("resetting", f"raftlog groups reset {{}} {SOURCE} --to {to}")
 
-    def spoil_group(self, verb: str, command: str) -> None:
+        def reset(group: str) -> str:
+            # A group with state cannot be moved back.
+            return f"raftlog groups reset {group} {SOURCE} --to {'latest' if group == 'count' else to}"
+
+        self.spoil_group("resetting", reset)
+
+    def spoil_group(self, verb: str, command: Callable[[str], str]) -> None:
         groups = self.random.sample(["native", "classic", "consumer", "count", "raw"], 3)
         self.stop(*groups)
         self.write(*self.producers)  # Without a lag, a reset to the latest offsets would change nothing.
         for group in groups:
-            self.do(command.format(group))
+            self.do(command(group))
             self.do(
                 f"raftlog groups rewind {group} --to-point {self.point_before(f'{verb} group {group!r}')}"
             )

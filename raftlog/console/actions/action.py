@@ -60,7 +60,7 @@ class Plan:
             return done(await preview.apply(not confirmation.without_point))
 
         shown: dict[str, Any] = {"says": preview.says, "warnings": preview.warnings} | more
-        return cls(basis=preview.basis, apply=apply, command=command, **shown)
+        return cls(basis=preview.basis, apply=apply, command=command, obstacle=preview.obstacle, **shown)
 
     def shown(self) -> dict[str, Any]:
         """Return the fields that the browser needs."""

@@ -6,7 +6,6 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.previews.groups import GroupPreviews, Move
-from raftlog.client.admin.previews.preview import format_count
 from raftlog.console.actions.action import Action, Plan
 from raftlog.console.listing import parse_number
 
@@ -38,14 +37,11 @@ class ResetGroup(Action, frozen=True):
         preview = await GroupPreviews(cluster_of(site.log)).reset(self.group, self.topic, self._target())
         # The command names the offsets, because "latest" would skip more by the time that it runs.
         offsets = ",".join(f"{move.partition}={move.offset}" for move in preview.moves)
-        members = format_count(preview.members, "active member")
-        obstacle = f"The group has {members}. Stop them first, because only they can commit offsets."
         return Plan.of(
             preview,
             site.shell.command("raftlog groups reset", [self.group, self.topic], [("--to", offsets)]),
             lambda _: f"The offsets of group {self.group} were reset.",
             rows=[_row(move) for move in preview.moves],
-            obstacle=obstacle if preview.members else "",
             destroys=True,
             takes_point=True,
         )

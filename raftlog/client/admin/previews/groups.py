@@ -12,7 +12,7 @@ from raftlog.client.admin.previews.preview import Preview, Tolerant, format_coun
 from raftlog.client.admin.previews.topics import unit_of
 from raftlog.client.admin.state_progress import stored_offsets
 from raftlog.client.admin.topics import Admin
-from raftlog.net.rpc import NOT_COMMITTED, OFFSET_EARLIEST
+from raftlog.net.rpc import NOT_COMMITTED, OFFSET_EARLIEST, GroupRow
 from raftlog.record.gap import offsets_between
 from raftlog.record.pipeline_layout import PipelineLayout
 from raftlog.record.types import TopicPartition
@@ -46,8 +46,6 @@ class ResetPreview(Preview[dict[TopicPartition, int]]):
     """The preview of a reset. Its ``apply`` returns the new offsets."""
 
     moves: list[Move]
-    members: int
-    """The number of the group's members. The reset is rejected while there are any."""
 
 
 class GroupPreviews(GroupMethods, OfCluster):
@@ -95,7 +93,7 @@ class GroupPreviews(GroupMethods, OfCluster):
             says=_effect_of(moves, unit),
             warnings=["the group's state will lack the skipped records"] if misses_records else [],
             moves=moves,
-            members=0 if found is None else len(found.members),
+            obstacle=_stop_members(found),
         )
 
     async def deletion(self, group: str) -> Preview[None]:
@@ -112,6 +110,13 @@ class GroupPreviews(GroupMethods, OfCluster):
         return Preview(
             basis=basis, apply=lambda is_required: self.delete_group(group, require_point=is_required)
         )
+
+
+def _stop_members(group: GroupRow | None) -> str:
+    if group is None or not group.members:
+        return ""
+    members = format_count(len(group.members), "active member")
+    return f"The group has {members}. Stop its consumers first, because only they can commit offsets."
 
 
 def _effect_of(moves: list[Move], unit: str) -> str:

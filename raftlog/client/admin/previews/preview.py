@@ -39,6 +39,8 @@ class Preview[T]:
     """Sentences that describe the effect."""
     warnings: Sequence[str] = ()
     """Consequences that the user may not expect."""
+    obstacle: str = ""
+    """What has to happen before the change can succeed, or empty if nothing has to."""
 
 
 def check_unchanged(previewed: Basis, current: Basis) -> None:
