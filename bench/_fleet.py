@@ -33,7 +33,7 @@ from raftlog.storage.real_disk import RealDisk
 
 TIMEOUT_S: Final = 120.0
 SWITCH_INTERVAL_S: Final = 0.0002
-"""The value of raftlog.actors.hosted_broker, which cannot be imported without importing Ray."""
+"""The value of raftlog.actors.brokers.hosted_broker, which cannot be imported without importing Ray."""
 
 
 class Fleet:

@@ -34,7 +34,7 @@ from contenders.base import resident_bytes
 
 import raftlog
 from raftlog import Log
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import TRANSACTIONS_TOPIC, partition_of
 from raftlog.config import BrokerConfig

@@ -17,7 +17,7 @@ import ray
 from _ray import CLUSTER, own_cluster
 from _report import arguments, percentile, show, write
 
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 from raftlog.storage import scrubber
 
 TURN_S: Final = 0.5

@@ -21,7 +21,7 @@ from contenders.base import cpu_seconds, resident_bytes
 from throughput import PARTITIONS, time_reading
 
 from raftlog import Log
-from raftlog.actors.discovery import metadata_actor
+from raftlog.actors.cluster.discovery import metadata_actor
 
 RATES_MB_PER_S: Final = (1, 10, 50)
 TICK_S: Final = 0.005

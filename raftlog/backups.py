@@ -9,7 +9,7 @@ import time
 
 from msgspec.structs import replace
 
-from raftlog.api import connect
+from raftlog.api import lifecycle
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.point import Point, PointName, RestorePlan, Verification
 from raftlog.archive.points import list_points
@@ -74,10 +74,10 @@ def restore(
     plan = io_thread().call(plan_restore(bucket, to, now_ms))
 
     if not dry_run:
-        from raftlog.actors.launch import check_stopped
-        from raftlog.actors.stopped_cluster import last_start_options
+        from raftlog.actors.cluster.launch import check_stopped
+        from raftlog.actors.cluster.stopped_cluster import last_start_options
 
         check_stopped(name)
         options = replace(last_start_options(name), archive=archive, cut=plan.point.cut, restores=True)
-        connect.start(replace(options, take_over=take_over)).close()
+        lifecycle.start(replace(options, take_over=take_over)).close()
     return plan

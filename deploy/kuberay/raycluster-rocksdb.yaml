@@ -1504,7 +1504,7 @@ data:
                 "the same release as the chart"
             )
 
-        from raftlog.actors.node_settings import check_cluster_options
+        from raftlog.actors.nodes.node_settings import check_cluster_options
         from raftlog.errors import ConfigError
 
         try:

@@ -126,7 +126,7 @@ def has_data(config: Config, machine: str) -> bool:
 
 def check_options(config: Config) -> None:
     """Exit if the options file is wrong. Otherwise, only the next restart would show the mistake."""
-    from raftlog.actors.node_settings import check_cluster_options
+    from raftlog.actors.nodes.node_settings import check_cluster_options
     from raftlog.errors import ConfigError
 
     advice = (

@@ -61,7 +61,7 @@ class BrokerHost(Delegate):
     """
 
     def __init__(self, launch: BrokerLaunch) -> None:
-        from raftlog.actors.hosted_broker import HostedBroker
+        from raftlog.actors.brokers.hosted_broker import HostedBroker
 
         self.host = HostedBroker(launch)
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.actors.data_dirs import resolve_data_dir
+from raftlog.actors.nodes.data_dirs import resolve_data_dir
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError
 

@@ -1,12 +1,11 @@
 """The actor of the deployment supervisor, which is named, detached, on the head node and restarted by Ray.
 
-Ray imports this module in every process that calls the actor, so the implementation (``deployment_host.py``)
+Ray imports this module in every process that calls the actor, so the implementation (``supervisor_host.py``)
 is imported only in the actor's own process. ``SupervisorClient`` documents the methods.
 """
 
 from __future__ import annotations
 
-import importlib
 from typing import TYPE_CHECKING, Any
 
 import ray
@@ -26,11 +25,9 @@ class DeploymentSupervisor(Delegate):
     """
 
     def __init__(self, bootstrap: Bootstrap, settings: dict[str, Any]) -> None:
-        # Import ``deployment_host`` here, because only the actor's own process needs it. An import at the top
-        # would be circular: ``deployment_host`` imports ``raftlog.aio``, which indirectly imports this
-        # module.
-        host = importlib.import_module("raftlog.actors.deployment_host")
-        self.host, self._tasks = host.start_supervisor(bootstrap, settings)
+        from raftlog.deployment.on_ray.supervisor_host import start_supervisor
+
+        self.host, self._tasks = start_supervisor(bootstrap, settings)
 
 
 SupervisorActor: Any = ray.remote(DeploymentSupervisor)

@@ -19,7 +19,8 @@ if TYPE_CHECKING:
 
 
 class MetadataHost(Delegate):
-    """The class of the metadata actor. Its host is a :class:`raftlog.actors.cluster_host.ClusterHost`.
+    """The class of the metadata actor. Its host is a
+    :class:`raftlog.actors.cluster.cluster_host.ClusterHost`.
 
     Only clients of raftlog 1.x call ``bootstrap`` and ``spec``, which exist so that they get a clear error.
 
@@ -28,7 +29,7 @@ class MetadataHost(Delegate):
     """
 
     def __init__(self, spec: ClusterSpec) -> None:
-        from raftlog.actors.cluster_host import ClusterHost
+        from raftlog.actors.cluster.cluster_host import ClusterHost
 
         self.host = ClusterHost(spec)
 

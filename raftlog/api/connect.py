@@ -1,6 +1,6 @@
-"""Implements ``raftlog.start``, ``connect`` and ``shutdown``, which start, find and stop a cluster.
+"""Implements ``raftlog.connect``, which finds a cluster, and keeps track of this process's Logs.
 
-Ray and ``raftlog.actors`` are imported only when one of these functions is called. Connecting with
+Ray and ``raftlog.actors`` are imported only when a cluster is looked up through Ray. Connecting with
 ``servers`` does not import them at all.
 """
 
@@ -25,18 +25,14 @@ from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.client.cluster.connections import Connections
 from raftlog.client.cluster.handle import FirstError, process_client_id
 from raftlog.client.cluster.io_thread import io_thread
-from raftlog.client.cluster.options_file import with_options_file
 from raftlog.client.cluster.process_client import is_attached
-from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.cluster.transports import network_for, transport_of
-from raftlog.client.consumer.offsets import check_count, check_timeout
-from raftlog.client.work.gate import is_deployed
+from raftlog.client.consumer.offsets import check_timeout
 from raftlog.environment import Environment, Transport
 from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust
 from raftlog.security.credentials import Credentials, check_credentials
-from raftlog.util.commands import errors_for_cluster, shell_command
 from raftlog.util.names import parse_servers
 from raftlog.util.visible import redact_address
 
@@ -63,89 +59,6 @@ process may have switched to another Ray cluster since then.
 """
 
 
-def start(options: StartOptions) -> Log:
-    """Start a cluster on Ray and return a Log for it. See :func:`raftlog.start`."""
-    if is_deployed():  # a program that is still being stopped must not undo ``raftlog shutdown``
-        return connect(None if options.name == "default" else options.name)
-    options = checked_options(options)
-    _check_environment("start", options.name)
-    from raftlog.actors import launch
-
-    with errors_for_cluster(options.name):
-        bootstrap = launch.start(options)
-    log = _cache_and_open(msgspec.structs.replace(bootstrap, transport=Environment.read().transport))
-    if options.tls is not None:
-        log.alter_security({"tls": "required"})
-    return log
-
-
-def checked_options(options: StartOptions) -> StartOptions:
-    """Complete the options from the options file, and check them."""
-    options = with_options_file(options)
-    _check_options(options)
-    return options
-
-
-def _check_options(options: StartOptions) -> None:
-    """Reject invalid options before Ray is started, and warn about options that are probably mistakes."""
-    if options.tls not in (None, "auto"):
-        raise ConfigError(f"tls must be 'auto' or None, got {options.tls!r}")
-    name: object = options.name
-    if not isinstance(name, str):
-        raise ConfigError(f"name (the first argument, the cluster's name) must be a string, got {name!r}")
-    if options.brokers:
-        check_count(options.brokers, "brokers")
-    check_count(options.brokers_per_node, "brokers_per_node")
-
-    incompatible_with_recover_only = ("new", "ephemeral", "take_over", "cut", "move_archive")
-    conflicting = (
-        next(filter(options.is_set, incompatible_with_recover_only), None) if options.recover_only else None
-    )
-    if conflicting:
-        raise ConfigError(f"recover_only cannot be combined with {conflicting}")
-    if options.upgrade and (conflicting := next(filter(options.is_set, ("new", "ephemeral", "cut")), None)):
-        raise ConfigError(
-            f"upgrade applies to existing data on disks, and cannot be combined with {conflicting}"
-        )
-
-    if "/" in name:
-        logger.warning(
-            "%r is used as the cluster's name; if you meant a path or URL, pass it as data_dir or archive",
-            redact_address(name),
-        )
-    # Do not warn if the directory merely comes from RAFTLOG_DATA_DIR.
-    if options.ephemeral and options.data_dir and Path(options.data_dir) != Environment.read().data_dir:
-        logger.warning(
-            "an ephemeral cluster keeps nothing in %s: its data is deleted when it stops", options.data_dir
-        )
-
-
-def _check_environment(call: str, name: str) -> None:
-    """Check that ``start`` or ``shutdown`` (named by ``call``) acts on the cluster that ``connect`` would
-    use.
-
-    Environment variables can point ``connect`` to another cluster. For RAFTLOG_CLUSTER, only a warning is
-    logged.
-
-    Raises:
-        ConfigError: RAFTLOG_SERVERS is set.
-    """
-    environment = Environment.read()
-    servers = environment.servers
-    if servers:
-        raise ConfigError(
-            f"RAFTLOG_SERVERS names a cluster at {redact_address(servers)}, but {call}() works only on the "
-            "local Ray cluster",
-            hint="call raftlog.connect() to use that cluster, or unset the variable to use a local one",
-        )
-    if name == "default" and environment.cluster != "default":
-        logger.warning(
-            "%s() acts on cluster 'default', not on %r; RAFTLOG_CLUSTER applies only to connect()",
-            call,
-            environment.cluster,
-        )
-
-
 def connect(
     name: str | None = None, timeout: float = 30.0, transport: Transport | None = None, *login: Any
 ) -> Log:
@@ -160,7 +73,7 @@ def connect(
     # The caller is a trusted program inside the Ray cluster.
     name = name or Environment.read().cluster
     keeper = _usable_keeper(name, transport)
-    log = _cache_and_open(find(name, timeout, transport)) if keeper is None else _new_log_from(keeper)
+    log = cache_and_open(find(name, timeout, transport)) if keeper is None else _new_log_from(keeper)
 
     # With "auto", the first connection decides between TCP and actor calls. Make it now, so that
     # ``log.transport`` is known and a failure is raised here.
@@ -196,7 +109,7 @@ def _is_outdated(keeper: Log) -> bool:
 
     Ray is queried only if this process has no open connection to the cluster.
     """
-    from raftlog.actors import discovery
+    from raftlog.actors.cluster import discovery
 
     with _lock:
         logs = [keeper, *(log for log in _returned_logs if log._keeper is keeper)]
@@ -373,7 +286,7 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
         NotRunning: No cluster of that name is running.
         ConfigError: ``transport`` is not a valid transport.
     """
-    from raftlog.actors import discovery
+    from raftlog.actors.cluster import discovery
 
     if transport is None:
         transport = Environment.read().transport
@@ -388,19 +301,8 @@ def find(name: str, timeout: float, transport: Transport | None = None) -> Boots
         raise type(error)(error.message, **error.details | {"hint": hint}) from error
 
 
-def shutdown(name: str = "default", force: bool = False) -> None:
-    """Stop a cluster and close this process's Logs for it. See :func:`raftlog.shutdown`."""
-    if is_deployed():
-        raise ConfigError(
-            "a deployed program cannot shut down a cluster",
-            hint=f"use {shell_command('raftlog shutdown', cluster=name)} instead",
-        )
-    _check_environment("shutdown", name)
-    from raftlog.actors import launch
-
-    # The connections of this process itself do not prevent the shutdown.
-    launch.stop(name, force, (process_client_id(),))
-
+def close_logs_of(name: str) -> None:
+    """Close this process's Logs for a cluster that has been shut down."""
     with _lock:
         key = os.getpid(), name
         logs = [log for log in _returned_logs if log.name == name]
@@ -417,7 +319,7 @@ def shutdown(name: str = "default", force: bool = False) -> None:
     first_error.reraise()
 
 
-def _cache_and_open(bootstrap: Bootstrap) -> Log:
+def cache_and_open(bootstrap: Bootstrap) -> Log:
     """Remember how to reach a cluster that was just found through Ray, and return a new Log for it."""
     from raftlog.actors import ray_connection
 

@@ -83,7 +83,8 @@ from raftlog.queues.task_ids import OriginalIds
 from raftlog.util.backoff import DELAY_MAX_S
 
 if TYPE_CHECKING:
-    from raftlog import aio
+    from raftlog.api import aio_log
+    from raftlog.client.consumer import aio_consumer
     from raftlog.client.consumer.sync_consumer import Consumer
 
 __all__ = [  # noqa: RUF022 - by subject
@@ -123,12 +124,12 @@ def client_of(log: Log) -> ProcessClient:
     return log._connected()
 
 
-def cluster_of(log: aio.Log) -> ClusterClient:
+def cluster_of(log: aio_log.Log) -> ClusterClient:
     """Return an async Log's cluster client on the running event loop. Raise Closed if the Log is closed."""
     return log._connected()
 
 
-def dead_letter_admin(log: aio.Log, topic: str, source: str | None, group: str | None) -> DeadLetterAdmin:
+def dead_letter_admin(log: aio_log.Log, topic: str, source: str | None, group: str | None) -> DeadLetterAdmin:
     """Return the object through which a Log lists, retries and removes a topic's dead letters."""
     return log._dead_letter_admin(topic, source, group)
 
@@ -203,7 +204,7 @@ def deleted_topics_of(log: Log, group: str) -> list[str]:
     return sorted({topic_id.hex() for topic_id, _ in commits if topic_id not in present})
 
 
-def ignore_missed_tombstones(consumer: Consumer[Any] | aio.Consumer[Any]) -> None:
+def ignore_missed_tombstones(consumer: Consumer[Any] | aio_consumer.Consumer[Any]) -> None:
     """Turn off a consumer's check that compaction has removed no unread tombstones. Use this for consumers
     that only inspect records.
     """

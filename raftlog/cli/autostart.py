@@ -37,14 +37,14 @@ def autostart(
     """
     if create != (nodes is not None):
         raise typer.BadParameter("--create and --nodes must be given together")
-    from raftlog.api.connect import checked_options
+    from raftlog.api.lifecycle import checked_options
     from raftlog.client.cluster.start_options import StartOptions
 
     options = checked_options(StartOptions(name=cluster, options_file=options_file))
     session.session(ctx)  # Reserves stdout for the result.
     session.check_inside_ray_cluster()
     with waiting_for("Ray's libraries to load"):
-        from raftlog.actors import autostart as automatic
+        from raftlog.actors.cluster import autostart as automatic
 
     # ``nodes`` is set exactly if the user has passed --create.
     if nodes is not None:

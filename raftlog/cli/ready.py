@@ -105,7 +105,7 @@ def _was_shut_down(cluster: str, error: NotRunning) -> bool:
         # the cluster last stopped. Also rely on it if this machine has no data directory to read instead.
         return bool(error.details.get("is_shut_down"))
     # Imported here, because ``start_records`` imports Ray, which is slow.
-    from raftlog.actors.start_records import read_here
+    from raftlog.actors.nodes.start_records import read_here
 
     record = read_here(data_dir)
     return record is not None and record.is_shut_down

@@ -54,7 +54,7 @@ def restart(
     the metadata actor, Ctrl-C takes a few seconds. If it is killed during that step, other commands cannot
     find the cluster until you run `raftlog start --recover-only` with your options.
     """
-    from raftlog.api.connect import checked_options
+    from raftlog.api.lifecycle import checked_options
     from raftlog.client.cluster.start_options import StartOptions
 
     flags: dict[str, Any] = {
@@ -81,7 +81,7 @@ def restart(
     find_options = session.session(ctx).options
     assert find_options is not None, "a restart needs a Ray cluster"
     running = find_options(cluster)
-    from raftlog.actors.rolling_restart import RollingRestart
+    from raftlog.actors.cluster.rolling_restart import RollingRestart
 
     # Without an options file, the flags change the running options. With one, the file and the flags replace
     # them.

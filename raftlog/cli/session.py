@@ -24,10 +24,10 @@ from raftlog.util.visible import redact_address, visible
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from raftlog.actors.deployment_client import SupervisorClient
     from raftlog.api.log import Log
     from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
     from raftlog.environment import Environment
 
 CONNECT_TIMEOUT_S = 10.0
@@ -242,7 +242,7 @@ def _advice_for_stored_cluster(name: str) -> Iterator[None]:
     try:
         yield
     except NoRay as error:
-        from raftlog.actors.data_dirs import State, recorded_data_dirs
+        from raftlog.actors.nodes.data_dirs import State, recorded_data_dirs
 
         is_stored = any(known.state is State.HERE for known in recorded_data_dirs(name, ""))
         if not is_stored or not error.details.get("is_stopped"):
@@ -295,40 +295,40 @@ def responds(bootstrap: Bootstrap) -> bool:
 
 def _supervisor(name: str) -> SupervisorClient:
     _attach()
-    from raftlog.actors.deployment_client import SupervisorClient
+    from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 
     return SupervisorClient(name)
 
 
 def _plan(name: str, begin: bool) -> list[Any]:
     _attach()
-    from raftlog.actors.launch import plan
+    from raftlog.actors.cluster.launch import plan
 
     return plan(name, begin)
 
 
 def _start(options: StartOptions) -> Log:
-    from raftlog.api import connect as clusters
+    from raftlog.api import lifecycle
     from raftlog.cli import connection_cache
 
     _attach()
     with warn_if_interrupted(
         lambda: f"the cluster may be partly started; check with {suggest('raftlog status')}"
     ):
-        log = clusters.start(options)
+        log = lifecycle.start(options)
     connection_cache.remember(log.bootstrap)
     return log
 
 
 def _start_report(name: str) -> object:
-    from raftlog.actors.launch import start_report_of
+    from raftlog.actors.cluster.launch import start_report_of
 
     return start_report_of(name)
 
 
 def _options(name: str) -> StartOptions:
     _attach()
-    from raftlog.actors.launch import start_options_of
+    from raftlog.actors.cluster.launch import start_options_of
 
     return start_options_of(name)
 
@@ -342,7 +342,7 @@ def _default_options(name: str) -> StartOptions:
 def _restoring(name: str) -> StartOptions | None:
     try:
         _attach()
-        from raftlog.actors.launch import restore_options_of
+        from raftlog.actors.cluster.launch import restore_options_of
 
         return restore_options_of(name)
     except NotRunning:
@@ -356,7 +356,7 @@ def _last_options(name: str) -> StartOptions:
         # Ray is not running. Use the default options, because commands that only read the archive work
         # without Ray.
         return _default_options(name)
-    from raftlog.actors.stopped_cluster import last_start_options
+    from raftlog.actors.cluster.stopped_cluster import last_start_options
 
     with waiting_for("the nodes to report how the cluster was last started"):
         return last_start_options(name)
@@ -367,7 +367,7 @@ def _shutdown(name: str, force: bool) -> str | None:
     from raftlog.cli import connection_cache
 
     _attach()
-    from raftlog.actors.launch import data_dir_of
+    from raftlog.actors.cluster.launch import data_dir_of
 
     data_dir = data_dir_of(name)
     with warn_if_interrupted(

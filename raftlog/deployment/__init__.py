@@ -8,7 +8,7 @@ The package is not called ``deployments``, because importing it would then repla
 - ``changes.py`` applies a user's commands to a declaration, and ``decide.py`` decides what happens next. Both
   are pure functions.
 - ``reconciler.py`` carries out the decisions, and ``supervisor.py`` takes users' commands. The supervisor's
-  actor and its calls to Ray are in ``raftlog.actors``.
+  calls to Ray are in ``on_ray/``, and the class of its actor is in ``raftlog.actors``.
 - ``api.py`` is the Python API.
 
 The code that runs inside a deployed program is in ``raftlog.client.work``: ``gate.py``, and ``protocol.py``,
@@ -24,6 +24,6 @@ These rules keep supervisors and versions apart:
   reports, it stays current. This prevents old code meeting state that the new code wrote at the last moment.
 - The instruction that opens the gate names the old version's missing groups. This prevents a renamed group,
   created later, reading before the supervisor has heard of it.
-- Each replica has its own zip file (``actors/ray_jobs.py``). This prevents Ray deleting a running program's
-  folder while it unpacks the same file for another job.
+- Each replica has its own zip file (``deployment/on_ray/ray_jobs.py``). This prevents Ray deleting a running
+  program's folder while it unpacks the same file for another job.
 """

@@ -23,7 +23,7 @@ from raftlog.util.units import Size, Span, number_in, seconds_of
 from raftlog.util.visible import redact_address
 
 if TYPE_CHECKING:
-    from raftlog.actors.deployment_client import SupervisorClient
+    from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 
 log = logging.getLogger("raftlog.client")
 
@@ -44,7 +44,7 @@ def client_of(cluster: str | None) -> SupervisorClient:
             f"RAFTLOG_SERVERS names a cluster at {redact_address(environment.servers)}, but deployments can "
             "be managed only from inside the Ray cluster"
         )
-    from raftlog.actors.deployment_client import SupervisorClient
+    from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 
     return SupervisorClient(cluster or environment.cluster)
 
@@ -79,8 +79,8 @@ def program_of(
 def build_package(working_dir: str | Path | None, runtime_env: Mapping[str, Any] | None) -> Package:
     """Pack a folder and a runtime environment, and check them against the limits."""
     with importing("deploy", "deployments"):
-        from raftlog.actors.runtime_envs import resolve_runtime_env
         from raftlog.deployment.folders import zip_folder
+        from raftlog.deployment.on_ray.runtime_envs import resolve_runtime_env
 
     environment = resolve_runtime_env({} if runtime_env is None else runtime_env)
 
@@ -185,7 +185,7 @@ class Deployment:
         return codecs.iterdecode(self._read_output(job, lines, follow), "utf-8", "backslashreplace")
 
     def _read_output(self, job: JobStatus, lines: int, follow: bool) -> Iterator[bytes]:
-        from raftlog.actors.job_output import JobOutput
+        from raftlog.deployment.on_ray.job_output import JobOutput
 
         assert job.node_id is not None, "choose_job returns only jobs that have a node"
         output = JobOutput(job.job_id, job.node_id, lines)

@@ -33,7 +33,8 @@ from raftlog.record.types import Record, TopicPartition
 from raftlog.util.commands import shell_command
 
 if TYPE_CHECKING:
-    from raftlog.aio import Consumer, Log
+    from raftlog.api.aio_log import Log
+    from raftlog.client.consumer.aio_consumer import Consumer
 
 TOPIC: Final = CODE_TOPIC
 ZIP_BYTES_MAX: Final = 50 << 20

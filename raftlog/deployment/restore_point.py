@@ -7,7 +7,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from raftlog import aio
+from raftlog.api import aio_log
 from raftlog.deployment.declaration import Declaration
 from raftlog.deployment.status import DeployPoint
 from raftlog.errors import RaftlogError
@@ -15,7 +15,7 @@ from raftlog.errors import RaftlogError
 MARK_TIMEOUT_S: Final = 15.0
 
 
-async def point_before(log: aio.Log, declaration: Declaration, *, is_new: bool) -> DeployPoint | None:
+async def point_before(log: aio_log.Log, declaration: Declaration, *, is_new: bool) -> DeployPoint | None:
     """Take a restore point before a version is deployed, or look up the one that was already taken.
 
     Return None if no restore point is needed. If taking it fails, the result contains a warning.
@@ -56,7 +56,7 @@ def _point_name(declaration: Declaration, *, is_new: bool) -> str:
     return f"deploy-{declaration.name}-v{number}-{declaration.uid[:6]}"
 
 
-async def _mark_new_point(log: aio.Log, name: str) -> bool:
+async def _mark_new_point(log: aio_log.Log, name: str) -> bool:
     """Take a restore point with this name. Return False if the archive does not keep restore points."""
     points = await log.describe_points()
     if not points.keeps_points:

@@ -48,7 +48,7 @@ from raftlog.telemetry import catalogue
 from raftlog.telemetry.catalogue import Sample
 
 if TYPE_CHECKING:
-    from raftlog import aio
+    from raftlog.api import aio_log
 
 logger = logging.getLogger("raftlog.actors")
 
@@ -72,7 +72,7 @@ class Supervisor:
         ray_jobs: Ray's jobs.
     """
 
-    def __init__(self, log: aio.Log, ray_jobs: Jobs) -> None:
+    def __init__(self, log: aio_log.Log, ray_jobs: Jobs) -> None:
         self._log = log
         self._client = cluster_of(log)
         self._wall_ms = self._client.runtime.wall_ms

@@ -53,11 +53,11 @@ def raftlog_connected(raftlog_cluster: LocalCluster, monkeypatch: pytest.MonkeyP
     Until the test ends, ``raftlog.connect()``, ``raftlog.start()`` and their ``raftlog.aio`` versions connect
     to that cluster, whatever their arguments. As with a real cluster, each call returns a separate Log.
     """
-    from raftlog.api import connect
+    from raftlog.api import connect, lifecycle
 
     raftlog_cluster._start_empty()
-    monkeypatch.setattr(connect, "start", lambda *_, **__: raftlog_cluster._another_log())
+    monkeypatch.setattr(lifecycle, "start", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "connect", lambda *_, **__: raftlog_cluster._another_log())
     monkeypatch.setattr(connect, "find_as_user", lambda *_, **__: raftlog_cluster.bootstrap)
-    monkeypatch.setattr(connect, "shutdown", lambda *_, **__: None)
+    monkeypatch.setattr(lifecycle, "shutdown", lambda *_, **__: None)
     return raftlog_cluster.log

@@ -14,10 +14,10 @@ from functools import partial
 from typing import Final, TypeVar
 
 from raftlog import aio
-from raftlog.actors.cluster_plan import ClusterPlan, plan_cluster
+from raftlog.actors.cluster.cluster_plan import ClusterPlan, plan_cluster
 from raftlog.actors.cluster_spec import ClusterSpec
-from raftlog.actors.node_folders import NodeProbe
-from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.nodes.node_folders import NodeProbe
+from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.ownership import find_cut, record_archive_move, take
 from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim

@@ -64,7 +64,7 @@ LIFE: Final = (
     ),
     _bug(
         "a start asks for a majority of the founders",
-        "actors.cluster_plan",
+        "actors.cluster.cluster_plan",
         "is_enough = can_elect(logs.values())",
         "is_enough = len(assigned) > len(plan.brokers) // 2",
         _SMALLER,

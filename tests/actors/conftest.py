@@ -4,13 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors import (
-    awaited_clusters,
-    cluster_host,
-    node_inventory,
-    reservations,
-    start_records,
-)
+from raftlog.actors.brokers import reservations
+from raftlog.actors.cluster import awaited_clusters, cluster_host
+from raftlog.actors.nodes import node_inventory, start_records
 
 
 class NoAutoscaler:

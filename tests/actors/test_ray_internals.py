@@ -10,13 +10,15 @@ import pytest
 import ray
 
 from raftlog.actors import logs, ray_connection, ray_internals
-from raftlog.actors.node_drain import draining_nodes
+from raftlog.actors.nodes.node_drain import draining_nodes
 from raftlog.actors.ray_internals import ray_private
 
 
 def private_paths() -> set[tuple[str, ...]]:
     """Return the arguments of every call of ``ray_private`` in the source."""
-    sources = (file.read_text() for file in Path(ray_internals.__file__).parent.glob("*.py"))
+    package = Path(ray_internals.__file__).parents[1]
+    files = [*package.glob("actors/**/*.py"), *package.glob("deployment/on_ray/*.py")]
+    sources = (file.read_text() for file in files)
     calls = (call for source in sources for call in re.findall(r'ray_private\(("[^)]*")\)', source))
     return {tuple(re.findall(r"\w+", call)) for call in calls}
 

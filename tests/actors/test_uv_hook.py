@@ -10,7 +10,8 @@ import ray
 from ray.exceptions import GetTimeoutError, RayError
 
 import raftlog
-from raftlog.actors import launch, uv_hook
+from raftlog.actors import uv_hook
+from raftlog.actors.cluster import launch
 from raftlog.errors import ConfigError, RequestTimeout
 
 

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 import raftlog
-from raftlog.actors.deployment_client import SupervisorClient
-from raftlog.actors.job_files import start_of_last_lines
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.admin.descriptions import ProcessorDescription
 from raftlog.deployment import api, folders
 from raftlog.deployment.declaration import Failure, Program
+from raftlog.deployment.on_ray.job_files import start_of_last_lines
+from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus, LoopStatus, VersionStatus
 from raftlog.errors import ConfigError, DeployInProgress, DeploymentsUnavailable, RaftlogError
 

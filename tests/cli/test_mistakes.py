@@ -12,7 +12,7 @@ from waiting import PATIENCE_S
 
 import raftlog
 from raftlog import serde
-from raftlog.api import connect
+from raftlog.api import connect, lifecycle
 from raftlog.cli import groups
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, InvalidRecord, NotRunning, TopicExists, UnknownGroup, UnknownTopic
@@ -195,12 +195,12 @@ def test_address_as_cluster_name_and_overridden_raftlog_cluster_are_pointed_out(
     def find_none(name, timeout):
         raise NotRunning(f"there is no cluster {name!r}")
 
-    monkeypatch.setattr("raftlog.actors.discovery.find", find_none)
+    monkeypatch.setattr("raftlog.actors.cluster.discovery.find", find_none)
     with pytest.raises(NotRunning, match="servers="):
         connect.find("127.0.0.1:1", 1)
     monkeypatch.setenv("RAFTLOG_CLUSTER", "staging")
     for name in ("staging", "other", "default"):
-        connect._check_environment("shutdown", name)
+        lifecycle._check_environment("shutdown", name)
     assert ["not on 'staging'" in each for each in caplog.messages] == [True]
 
 
@@ -223,8 +223,8 @@ def test_commands_warn_about_likely_mistakes(run, cluster):
 def test_start_validates_its_arguments_before_contacting_ray(caplog):
     for wrong in ({"name": 3}, {"brokers": -1}, {"brokers": "3"}, {"brokers_per_node": 0}):
         with pytest.raises(ConfigError, match=f"^{next(iter(wrong))}[ =]"):
-            connect._check_options(StartOptions(**wrong))
-    connect._check_options(StartOptions(name="/data", data_dir="kept", ephemeral=True))
+            lifecycle._check_options(StartOptions(**wrong))
+    lifecycle._check_options(StartOptions(name="/data", data_dir="kept", ephemeral=True))
     assert "is used as the cluster's name" in caplog.text
     assert "keeps nothing in kept" in caplog.text
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.actors.hosted_broker import _pod_name
+from raftlog.actors.brokers.hosted_broker import _pod_name
 from raftlog.broker.broker import BrokerPlace
 from raftlog.testing import LocalCluster, local_cluster
 

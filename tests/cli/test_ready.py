@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from waiting import until_passes
 
 from raftlog import Log
-from raftlog.actors.start_records import StartRecord, write_here
+from raftlog.actors.nodes.start_records import StartRecord, write_here
 from raftlog.cli import health, ready
 from raftlog.cli.main import app
 from raftlog.cli.session import Session

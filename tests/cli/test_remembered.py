@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from raftlog.actors.data_dirs import record_data_dir
+from raftlog.actors.nodes.data_dirs import record_data_dir
 from raftlog.cli import connection_cache, session
 from raftlog.cli.main import app
 from raftlog.client.cluster import process_client

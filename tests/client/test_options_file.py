@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.api.connect import checked_options
+from raftlog.api.lifecycle import checked_options
 from raftlog.client.cluster.options_file import configured_data_dir
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError

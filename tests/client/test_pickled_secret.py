@@ -10,7 +10,7 @@ import pytest
 import ray.cloudpickle
 
 from raftlog import Log, aio
-from raftlog.actors import discovery
+from raftlog.actors.cluster import discovery
 from raftlog.client.cluster import connections, process_client
 from raftlog.errors import ConfigError
 from raftlog.testing import LocalCluster

@@ -173,7 +173,7 @@ def test_reader_neither_rejoins_ray_nor_reads_another_cluster(cluster, monkeypat
     client = SimpleNamespace(SupervisorClient=lambda _: FakeReader([CRASHED]))
     discovery = SimpleNamespace(find=lambda *_: found)
     monkeypatch.setitem(sys.modules, "raftlog.actors", SimpleNamespace(discovery=discovery))
-    monkeypatch.setitem(sys.modules, "raftlog.actors.deployment_client", client)
+    monkeypatch.setitem(sys.modules, "raftlog.deployment.on_ray.supervisor_client", client)
     monkeypatch.setattr(process_client, "attach", None)
     monkeypatch.setattr(process_client, "is_attached", lambda: True)
     reader = reader_for(replace(found, transport="streams"))

@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 
-from raftlog.actors.cluster_plan import plan_cluster
+from raftlog.actors.cluster.cluster_plan import plan_cluster
 from raftlog.actors.cluster_spec import ClusterSpec
-from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, decide
 from raftlog.controller.sizing import BROKERS_MAX, Load, broker_count_for_load
 from raftlog.errors import ConfigError

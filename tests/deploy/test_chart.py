@@ -12,8 +12,8 @@ import sys
 import pytest
 import yaml
 
-from raftlog.actors.node_settings import differing_settings, settings_on_node
-from raftlog.api.connect import checked_options
+from raftlog.actors.nodes.node_settings import differing_settings, settings_on_node
+from raftlog.api.lifecycle import checked_options
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.environment import Environment
 from tests.deploy.fake_kuberay import ray_cluster, reconcile

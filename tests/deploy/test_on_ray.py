@@ -95,7 +95,7 @@ def test_the_pipeline_runs_on_a_cluster_started_with_the_deployment_commands(
 def test_a_node_without_cpus_gets_no_broker(monkeypatch: pytest.MonkeyPatch) -> None:
     import ray
 
-    from raftlog.actors.node_inventory import alive_nodes
+    from raftlog.actors.nodes.node_inventory import alive_nodes
 
     def node(name: str, alive: bool = True, **resources: float) -> dict[str, object]:
         return {"NodeID": name, "NodeManagerAddress": "192.0.2.1", "Alive": alive, "Resources": resources}

@@ -47,7 +47,7 @@ def test_examples_import_only_public_names() -> None:
         "from raftlog.record.types import Record",
         "from raftlog.testing.local_cluster import LocalCluster",
         "from raftlog import storage",
-        "import raftlog.actors.launch",
+        "import raftlog.actors.cluster.launch",
     ],
 )
 def test_an_internal_import_is_detected(statement: str) -> None:

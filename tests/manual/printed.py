@@ -57,7 +57,7 @@ from waiting import until
 
 import raftlog
 from raftlog import Log
-from raftlog.api import connect
+from raftlog.api import connect, lifecycle
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.testing import LocalCluster
@@ -233,8 +233,8 @@ def run_page(text: str, folder: Path) -> None:
     with LocalCluster(**options) as cluster, pytest.MonkeyPatch.context() as changes:
         changes.chdir(folder)
         changes.setenv("HOME", str(folder))
-        for name in ("start", "connect"):
-            changes.setattr(connect, name, lambda *_, **__: cluster.log)
+        changes.setattr(lifecycle, "start", lambda *_, **__: cluster.log)
+        changes.setattr(connect, "connect", lambda *_, **__: cluster.log)
         changes.setattr(connect, "find_as_user", lambda *_, **__: cluster.bootstrap)
         shell = Shell(lambda: Log(cluster.bootstrap), folder)
         visible: dict[str, Any] = {"__name__": "__main__"}

@@ -33,7 +33,7 @@ from ray.cluster_utils import Cluster
 from tenacity import Retrying, retry_if_exception_message, stop_after_attempt
 
 import raftlog
-from raftlog.actors.discovery import broker_actor, metadata_actor
+from raftlog.actors.cluster.discovery import broker_actor, metadata_actor
 
 if TYPE_CHECKING:
     from raftlog import Log

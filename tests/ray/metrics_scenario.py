@@ -24,7 +24,7 @@ from ray_nodes import SECRET, local_ray
 from waiting import PATIENCE_S, leader_of, until
 
 from raftlog import Log
-from raftlog.actors import launch
+from raftlog.actors.cluster import launch
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.stateful import EventTime, State
 

@@ -15,7 +15,7 @@ from waiting import PATIENCE_S, until, until_level, until_passes
 
 import raftlog
 from raftlog import Log, Record
-from raftlog.actors.launch import plan
+from raftlog.actors.cluster.launch import plan
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]
 

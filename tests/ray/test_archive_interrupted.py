@@ -18,7 +18,7 @@ from ray_nodes import values_of
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.actors.discovery import metadata_actor
+from raftlog.actors.cluster.discovery import metadata_actor
 from raftlog.errors import NotRunning
 
 PARTITIONS = 12

@@ -10,7 +10,8 @@ import pytest
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.actors import launch, waiting
+from raftlog.actors import waiting
+from raftlog.actors.cluster import launch
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ArchiveTaken, DataDirError
 

@@ -16,7 +16,7 @@ from ray_nodes import local_ray
 from waiting import until
 
 import raftlog
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 from raftlog.errors import NotRunning
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow]

@@ -9,7 +9,7 @@ from ray_nodes import BIN, RayNodes, attached_to
 from waiting import until
 
 import raftlog
-from raftlog.actors.job_files import OUTPUT_BYTES_MAX
+from raftlog.deployment.on_ray.job_files import OUTPUT_BYTES_MAX
 
 pytestmark = pytest.mark.slow
 

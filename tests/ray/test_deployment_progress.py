@@ -18,7 +18,7 @@ from ray_nodes import BIN, RayNodes, attached_to
 from waiting import until
 
 import raftlog
-from raftlog.actors.job_memory import MARGIN, measure_node
+from raftlog.deployment.on_ray.job_memory import MARGIN, measure_node
 from raftlog.errors import DeployFailed
 
 pytestmark = pytest.mark.slow

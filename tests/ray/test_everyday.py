@@ -19,7 +19,7 @@ from waiting import leader_of, until
 
 import flights
 import raftlog
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 
 CLUSTER = "everyday"
 COUNT = 1000

@@ -12,7 +12,7 @@ from ray_nodes import all_caught_up, values_of
 from waiting import PATIENCE_S, leader_of, until
 
 import raftlog
-from raftlog.actors.discovery import broker_actor, metadata_actor
+from raftlog.actors.cluster.discovery import broker_actor, metadata_actor
 from raftlog.errors import RaftlogError
 
 

@@ -18,7 +18,7 @@ from ray._private.node import Node
 from ray_nodes import RayNodes
 from waiting import until
 
-from raftlog.actors import discovery
+from raftlog.actors.cluster import discovery
 from raftlog.errors import NotRunning
 
 NODES = 3
@@ -165,6 +165,6 @@ def test_background_call_does_not_reattach_after_ray_shutdown(monkeypatch: pytes
         def __getattr__(self, method: str) -> Any:
             raise AssertionError("this would attach")
 
-    monkeypatch.setattr("raftlog.actors.discovery.ray.is_initialized", lambda: False)
+    monkeypatch.setattr("raftlog.actors.cluster.discovery.ray.is_initialized", lambda: False)
     with pytest.raises(NotRunning, match="no longer connected to its Ray"):
         discovery.call_actor(Remote(), "bootstrap", timeout=1.0)

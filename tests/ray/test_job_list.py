@@ -7,7 +7,7 @@ from ray.job_submission import JobSubmissionClient
 from ray_nodes import RayNodes, attached_to
 from waiting import until
 
-from raftlog.actors import ray_jobs
+from raftlog.deployment.on_ray import ray_jobs
 
 pytestmark = pytest.mark.slow
 

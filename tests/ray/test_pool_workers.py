@@ -18,7 +18,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from waiting import PATIENCE_S, until
 
 from raftlog.actors.options import processor_options
-from raftlog.actors.processors import ActorWorker
+from raftlog.actors.workers.worker_actor import ActorWorker
 from raftlog.errors import ConfigError
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.workers.supervisor import LoadFailed, WorkerLost

@@ -25,7 +25,7 @@ with warnings.catch_warnings():
     from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 import raftlog
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 from raftlog.serve import Backlog, TaskQueue
 from tests.queues import deployments
 

@@ -147,7 +147,7 @@ def test_lifecycle_run_is_deterministic_and_part_of_the_trace() -> None:
 
 
 def test_failed_lifecycle_run_is_reported_with_its_minimal_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftlog.actors.cluster_plan.can_elect", lambda logs: False)
+    monkeypatch.setattr("raftlog.actors.cluster.cluster_plan.can_elect", lambda logs: False)
     failed = run_once(only(LifeProfile(brokers=1, steps=2, weights={"power cut of all": 1.0})))
     assert failed.kind == (Verdict.CORRECTNESS, "start refused")
     assert "all lose their power" in failed.events

@@ -22,7 +22,7 @@ from ray_nodes import RayNodes, attached_to, descendants
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.actors.discovery import broker_actor
+from raftlog.actors.cluster.discovery import broker_actor
 from raftlog.archive.volumes import volumes_folder
 from tests.kafka.kafka_programs import free_port
 from tests.soak import pace, recording

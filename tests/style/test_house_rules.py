@@ -34,8 +34,8 @@ PUBLIC = (
     "record/*.py",
     "testing/*.py",
     "cli/*.py",
-    "actors/discovery.py",
-    "actors/launch.py",
+    "actors/cluster/discovery.py",
+    "actors/cluster/launch.py",
     "storage/verify.py",
 )
 """The modules whose public names must have docstrings, because users import them or read their source."""

@@ -85,7 +85,10 @@ def open_secrets(tree: ast.AST) -> Iterator[ast.AST]:
 RULES = {
     # job_settings.py is exempt, because Ray runs a job's command in /bin/sh. That shell lacks the $'…'
     # syntax that raftlog's own quoting function produces.
-    own_quoting: (r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ", (VISIBLE, "actors/job_settings.py")),
+    own_quoting: (
+        r"shlex|`(raftlog|ray|pip) [^`\n]*[{%\"]|f\"raftlog ",
+        (VISIBLE, "deployment/on_ray/job_settings.py"),
+    ),
     bare_addresses: (r"(url|uri|endpoint|servers|oauth_keys)(!r)?[},)]", OWN_URLS),
     open_secrets: (rf"(?m)^ +({'|'.join(SECRETS)}):.*[^,]$", ()),
 }

@@ -6,11 +6,11 @@ from __future__ import annotations
 
 import asyncio
 
-from raftlog.actors.cluster_archive import now_ms
-from raftlog.actors.cluster_plan import plan_cluster
+from raftlog.actors.cluster.cluster_archive import now_ms
+from raftlog.actors.cluster.cluster_plan import plan_cluster
 from raftlog.actors.cluster_spec import ClusterSpec
-from raftlog.actors.node_folders import NodeProbe
-from raftlog.actors.node_inventory import RayNode
+from raftlog.actors.nodes.node_folders import NodeProbe
+from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.archive.ownership import record_archive_move
 from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 
 import msgspec
 
-from raftlog.actors.cluster_archive import now_ms
+from raftlog.actors.cluster.cluster_archive import now_ms
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
 from raftlog.archive.ownership import find_cut

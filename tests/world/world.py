@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftlog import Log
-from raftlog.actors.cluster_archive import now_ms
+from raftlog.actors.cluster.cluster_archive import now_ms
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import take

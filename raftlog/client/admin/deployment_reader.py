@@ -42,8 +42,8 @@ class DeploymentReader:
         elif not process_client.is_attached():
             # The calls below would attach again, although the program has chosen to leave Ray.
             raise NotRunning("this process is no longer connected to its Ray cluster")
-        from raftlog.actors import discovery
-        from raftlog.actors.deployment_client import SupervisorClient
+        from raftlog.actors.cluster import discovery
+        from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 
         name = self._bootstrap.name
         if discovery.find(name, timeout).cluster_id != self._bootstrap.cluster_id:

@@ -278,7 +278,7 @@ def _find_again(bootstrap: Bootstrap, attach_late: Callable[[], None] | None = N
     try:
         if attach_late is not None:
             attach_late()
-        from raftlog.actors import discovery
+        from raftlog.actors.cluster import discovery
 
         current = discovery.find(bootstrap.name, REFRESH_TIMEOUT_S)
     except NotRunning:

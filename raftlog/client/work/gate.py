@@ -486,7 +486,7 @@ def _started() -> tuple[Gate, Reporter]:
 
 
 def _connect(job: JobIdentity) -> Send:
-    from raftlog.actors.deployment_link import SupervisorLink
+    from raftlog.deployment.on_ray.program_link import SupervisorLink
 
     return SupervisorLink(job.cluster, may_use_own_ray=not _is_forked).send
 

@@ -42,7 +42,7 @@ def processing_on_ray(cluster: Cluster) -> None:
     from ray_nodes import local_ray  # type: ignore[import-not-found]
 
     import raftlog
-    from raftlog.actors.discovery import metadata_actor
+    from raftlog.actors.cluster.discovery import metadata_actor
 
     def workers() -> list[int]:
         """Return the process ids of the group's live members."""

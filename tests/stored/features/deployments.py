@@ -48,7 +48,7 @@ def write(log: raftlog.Log, manifest: Manifest) -> None:
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
     # Earlier releases import this module to write their fixtures, and may lack this class.
-    from raftlog.actors.deployment_client import SupervisorClient
+    from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
 
     deployments = raftlog.deployments(CLUSTER)
     assert deployments.keys() == VERSIONS.keys()

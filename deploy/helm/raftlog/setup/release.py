@@ -58,7 +58,7 @@ def check_image(ray_version: str, major_version: int, options_file: Path) -> Non
             "the same release as the chart"
         )
 
-    from raftlog.actors.node_settings import check_cluster_options
+    from raftlog.actors.nodes.node_settings import check_cluster_options
     from raftlog.errors import ConfigError
 
     try:

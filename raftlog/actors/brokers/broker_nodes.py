@@ -1,0 +1,116 @@
+"""Maintains what each node with a broker needs besides the broker: a start record and a reservation."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from ray.exceptions import RayError
+
+from raftlog.actors.brokers.broker_processes import PING_TIMEOUT_S, RayBrokerProcesses
+from raftlog.actors.brokers.reservations import Reservations, oversized_reservation_warning
+from raftlog.actors.nodes import start_records
+from raftlog.actors.nodes.node_settings import differing_settings, why_overridden
+from raftlog.util.shielding import shield
+
+logger = logging.getLogger("raftlog.actors")
+
+_UPDATE_INTERVAL_S: Final = 2.0
+_RECORD_RETRY_S: Final = 300.0
+"""The delay before a start record is written again on a node where that failed, such as for a full disk."""
+
+
+class BrokerNodes:
+    """Keeps the start records and the reservations of a cluster's nodes up to date.
+
+    Args:
+        processes: The cluster's broker processes.
+    """
+
+    def __init__(self, processes: RayBrokerProcesses) -> None:
+        self._processes = processes
+        spec = processes.spec
+        self._reservations = Reservations(spec.name, spec.broker_cpus, spec.broker_memory)
+        self._next_record_time: dict[str, float] = {}
+        """When to write the start record on each node. The time is infinite once it has been written."""
+        self._node_of_broker: dict[int, str] = {}
+        self._update: asyncio.Task[None] | None = None
+
+    async def after_start(self) -> list[str]:
+        """Record that the cluster is running, reserve its resources, and return warnings for the user."""
+        await self._update_nodes()
+        spec = self._processes.spec
+        warning = oversized_reservation_warning(spec.broker_cpus, spec.broker_memory, self._broker_counts())
+        return [warning] if warning else []
+
+    async def overridden_settings(self) -> list[str]:
+        """Return a warning if a broker that has just been started lacks the requested settings."""
+        for broker_id, (actor, _) in sorted(self._processes.running.items()):
+            try:
+                launch = await asyncio.wait_for(actor.call.remote("launch"), PING_TIMEOUT_S)
+            except RayError, TimeoutError:
+                continue  # Skip a broker that has died or does not respond. The controller restarts it.
+            if names := differing_settings(self._processes.spec.config, launch.config):
+                return [f"broker {broker_id} lacks the requested settings: {why_overridden(names)}"]
+        return []
+
+    async def run(self) -> None:
+        """Follow the brokers to new nodes, until cancelled."""
+        while True:
+            await asyncio.sleep(_UPDATE_INTERVAL_S)
+            # An update must not be abandoned. Its record could otherwise land after that of a shutdown.
+            self._update = asyncio.create_task(self._update_nodes())
+            await shield(self._update)
+
+    async def after_shutdown(self) -> None:
+        """Record that the cluster was shut down on purpose, and release its reservations."""
+        if self._update is not None:
+            await self._update
+        nodes = self._processes.nodes.nodes_with_data().keys() | self._next_record_time.keys()
+        await self._write_records(nodes, is_shut_down=True)
+        await self._reserve({})
+
+    def _broker_counts(self) -> Counter[str]:
+        """Return the number of brokers on each node, including those that are being restarted there."""
+        processes = self._processes
+        self._node_of_broker |= {
+            broker_id: info.node_id for broker_id, (_, info) in processes.running.items()
+        }
+        nodes = processes.nodes.nodes_with_data()
+        return Counter(
+            node
+            for broker_id, node in self._node_of_broker.items()
+            if broker_id in processes.running or broker_id in nodes.get(node, ())
+        )
+
+    async def _update_nodes(self) -> None:
+        now = asyncio.get_running_loop().time()
+        counts = self._broker_counts()
+        await self._reserve(counts)
+
+        self._next_record_time = {node: self._next_record_time.get(node, now) for node in counts}
+        due = [node for node, time in self._next_record_time.items() if time <= now]
+        failed = await self._write_records(due)
+        for node in due:
+            self._next_record_time[node] = now + (_RECORD_RETRY_S if node in failed else float("inf"))
+
+    async def _write_records(self, nodes: Collection[str], *, is_shut_down: bool = False) -> set[str]:
+        spec = self._processes.spec
+        plan = self._processes.plan
+
+        if spec.ephemeral or plan is None or not nodes:
+            return set()
+        return await start_records.write(
+            nodes, spec.data_dir, plan.cluster_id, spec.lasting_options(), is_shut_down=is_shut_down
+        )
+
+    async def _reserve(self, counts: Mapping[str, int]) -> None:
+        if self._reservations.is_unused:
+            return
+        try:
+            await asyncio.to_thread(self._reservations.update, counts, asyncio.get_running_loop().time())
+        except Exception as error:  # noqa: BLE001 - whatever Ray raises while its control store (GCS) is down
+            logger.warning("cannot update the resources that are reserved for the brokers: %s", error)
