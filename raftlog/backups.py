@@ -13,7 +13,7 @@ from raftlog.api import lifecycle
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.point import Point, PointName, RestorePlan, Verification
 from raftlog.archive.points import list_points
-from raftlog.broker.archiving.restore.point_check import plan_restore, verify_point
+from raftlog.broker.recovery.from_archive.point_check import plan_restore, verify_point
 from raftlog.client.cluster.io_thread import io_thread
 
 __all__ = ["points", "restore", "verify"]

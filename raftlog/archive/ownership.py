@@ -11,7 +11,7 @@ are empty    a clean stop            restores from that cut
 are empty    any other               waits for further cuts, and restores if none appear
 ============ ======================= ================================================================
 
-The check for old copies is in :mod:`raftlog.broker.archiving.restore.older_disks`.
+The check for old copies is in :mod:`raftlog.broker.recovery.from_archive.older_disks`.
 
 A cluster claims the archive by creating the next cut. If two clusters try, only one succeeds. If the previous
 cluster is still alive, it fails to create its own next cut, and so learns that it has been taken over.

@@ -8,9 +8,9 @@ parts of a broker together. Each entry in this table imports only from the entri
 ``metrics/``      the broker's metrics
 ``requests/``     the handlers of all requests
 ``broker.py``     creates, starts and stops the parts of one broker
-``hosting/``      decides which replicas run on this broker, and repairs them
+``hosting/``      decides which replicas run on this broker
 ``coordinators/`` the coordinators of consumer groups and transactions
-``bootstrap/``    initialises data directories: bootstrap, joining, ``raftlog recover``
+``bootstrap/``    initialises data directories: bootstrap and joining
 ``metadata/``     the replica of the metadata group, and changes to the cluster metadata
 ``partitions/``   the replicas of partitions that hold records, retention and compaction
 ``queues/``       the delivery of tasks to workers; in the same layer as ``partitions/``
@@ -18,7 +18,8 @@ parts of a broker together. Each entry in this table imports only from the entri
 ``tuning/``       settings of the broker's process
 ================= ==========================================================================================
 
-``archiving/`` holds everything that concerns the archive, in subpackages that belong to several layers.
+``archiving/`` writes to the archive, and ``recovery/`` deals with damaged and lost data. Both have
+subpackages that belong to several layers.
 
 The packages below ``broker.py`` never import it. Instead, each declares in its ``host.py`` what it needs from
 the broker.

@@ -375,7 +375,7 @@ def _with_archive(ctx: typer.Context, options: StartOptions) -> StartOptions:
 def _show_plan(bucket: Bucket, point: str | int) -> RestorePlan:
     import asyncio
 
-    from raftlog.broker.archiving.restore.point_check import plan_restore
+    from raftlog.broker.recovery.from_archive.point_check import plan_restore
 
     with waiting_for(f"{bucket.url} to be read"):
         plan = asyncio.run(plan_restore(bucket, point, points.now_ms()))
@@ -458,7 +458,7 @@ async def _read_newest(bucket: Bucket, running_id: str) -> Cut:
 
 
 async def _describe_newest(bucket: Bucket, newest: Cut) -> list[str]:
-    from raftlog.broker.archiving.restore.cut_check import check_cut
+    from raftlog.broker.recovery.from_archive.cut_check import check_cut
 
     cut = await check_cut(bucket, newest, repair=False)
     what = "what" if cut.missing else "all that"

@@ -236,7 +236,7 @@ def verify(
     """
     import asyncio
 
-    from raftlog.broker.archiving.restore.point_check import verify_point
+    from raftlog.broker.recovery.from_archive.point_check import verify_point
 
     bucket = find_archive(ctx, cluster, archive)
     progress = Progress()

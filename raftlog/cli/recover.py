@@ -22,7 +22,7 @@ from raftlog.util.commands import shell_command
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from raftlog.broker.bootstrap.loss_assessment import GroupAssessment, LossAssessment
+    from raftlog.broker.recovery.forced.loss_assessment import GroupAssessment, LossAssessment
     from raftlog.storage.offline import OfflineStore
 
 NUMERIC_COLUMNS = frozenset({"from broker", "term", "index", "known committed", "records up to", "new term"})
@@ -99,7 +99,7 @@ async def _recover(folders: list[Path], yes: bool) -> None:
     """Report what survives in these broker folders and, if ``yes`` is set, rewrite them so that the cluster
     can start without the lost brokers.
     """
-    from raftlog.broker.bootstrap.forced_recovery import check_stopped, examine, force_recovery
+    from raftlog.broker.recovery.forced.forced_recovery import check_stopped, examine, force_recovery
     from raftlog.net.network import real_runtime
     from raftlog.storage.real_disk import RealDisk
 
@@ -194,7 +194,7 @@ def _row(group: GroupAssessment, old_copies: tuple[int, ...]) -> tuple[Cell, ...
     """Return the table row for one Raft group: its surviving replicas, and the log from which it will
     continue.
     """
-    from raftlog.broker.bootstrap.loss_assessment import DataLoss
+    from raftlog.broker.recovery.forced.loss_assessment import DataLoss
 
     colour = {DataLoss.KEPT: "green", DataLoss.LOST: "red"}.get(group.data_loss, "yellow")
     data_loss = Styled(group.data_loss.value, colour)

@@ -38,10 +38,10 @@ from raftlog.archive.ownership import find_cut, take
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.archiving.cuts import cut_maker
 from raftlog.broker.archiving.cuts.cut_participant import CutParticipant
-from raftlog.broker.archiving.restore.archive_restore import read_metadata
 from raftlog.broker.broker import Broker
 from raftlog.broker.hosting import housekeeping
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.recovery.from_archive.archive_restore import read_metadata
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, DamagedData, NotLeader, RaftlogError
 from raftlog.net.rpc_archive import ArchiveRequest

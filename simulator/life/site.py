@@ -20,10 +20,10 @@ from raftlog.actors.nodes.node_folders import NodeProbe
 from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.archive.cuts import TAKEOVER, Cut
 from raftlog.archive.ownership import find_cut, record_archive_move, take
-from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy

@@ -37,7 +37,7 @@ ARCHIVING: Final = (
     ),
     Mutation(
         "each broker that goes on from an archive names itself first",
-        "raftlog.broker.archiving.restore.archive_restore",
+        "raftlog.broker.recovery.from_archive.archive_restore",
         "plan.cluster_id, plan.metadata_members)",
         "plan.cluster_id, plan.metadata_members[broker_id:] + plan.metadata_members[:broker_id])",
         ("store away",),

@@ -15,7 +15,7 @@ _SHORT: Final = {
 }
 _WITHOUT_NEMESIS: Final = _SHORT | {"fault_count": 0}
 _SETTING_IS_CONSENT: Final = (
-    "raftlog.broker.partitions.other_copies",
+    "raftlog.broker.recovery.loss.other_copies",
     "    accepted = accepted_ranges(host.image, spec)\n",
     "    accepted = accepted_ranges(host.image, spec)\n"
     "    if host.image.topic(spec.topic).config.get('unclean_leader_election'):\n"

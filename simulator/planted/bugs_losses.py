@@ -62,7 +62,7 @@ LOSSES: Final = (
     ),
     Mutation(
         "damaged records need a consent after their deletion",
-        "raftlog.broker.partitions.other_copies",
+        "raftlog.broker.recovery.loss.other_copies",
         "host.log_start_of(spec.replica_id)",
         "0",
         ("isolate",),

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.ownership import save
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, is_complete, restore_broker
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, is_complete, restore_broker
 from raftlog.errors import RaftlogError
 from raftlog.storage.disk import Disk
 from raftlog.storage.manifest import load_manifest

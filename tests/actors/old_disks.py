@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.archiving.restore.cut_check import check_cut
+from raftlog.broker.recovery.from_archive.cut_check import check_cut
 from raftlog.testing import LocalCluster
 from tests.ray.waiting import until
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.hosting.replica_repair import ReplicaRepair
-from raftlog.broker.hosting.segment_salvage import SegmentSalvage
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.recovery.repair.replica_repair import ReplicaRepair
+from raftlog.broker.recovery.repair.segment_salvage import SegmentSalvage
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.core import ConsumerCore

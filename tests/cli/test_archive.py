@@ -20,7 +20,7 @@ from raftlog import Log, aio
 from raftlog.archive.cuts import Cut, newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import record_archive_move
-from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.start_options import StartOptions

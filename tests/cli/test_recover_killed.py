@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 from waiting import PATIENCE_S, until_level
 
-from raftlog.broker.bootstrap.forced_recovery import examine
 from raftlog.broker.bootstrap.founding import choose_plan
-from raftlog.broker.bootstrap.loss_assessment import LossAssessment
+from raftlog.broker.recovery.forced.forced_recovery import examine
+from raftlog.broker.recovery.forced.loss_assessment import LossAssessment
 from raftlog.errors import DataDirError
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftlog.broker.bootstrap.new_timeline import gap_entries
+from raftlog.broker.recovery.new_timeline import gap_entries
 from raftlog.data.gaps import split_at_gaps
 from raftlog.data.spans import Span, offsets_of_spans
 from raftlog.raft.types import Entry

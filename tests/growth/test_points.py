@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from raftlog.archive import volume_listing
 from raftlog.archive.cuts import RUNNING, cut_name, encode_cut
 from raftlog.archive.point_settings import Policy, write_policy
-from raftlog.broker.archiving.restore import cut_check
-from raftlog.broker.archiving.restore.point_check import verify_point
+from raftlog.broker.recovery.from_archive import cut_check
+from raftlog.broker.recovery.from_archive.point_check import verify_point
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.archive.point_kit import DAY_MS, HOUR_MS, FakeArchive
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401

@@ -16,7 +16,7 @@ from waiting import PATIENCE_S, until
 import raftlog
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_cluster_folder
-from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.errors import AlreadyRunning, ForeignDataDir
 
 

@@ -15,9 +15,9 @@ import raftlog
 import raftlog.client.admin.health  # Commands import this in a thread, where pytest cannot rewrite it.
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.ownership import find_cut
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import choose_plan
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.errors import NoRestorePoint

@@ -5,7 +5,7 @@ Repeating it gives the same result as an undisturbed run. A queue is the excepti
 partitions are independent, so each of them is in one of the two states.
 
 tests/cli/test_recover_killed.py does the same for ``raftlog recover``, and
-tests/broker/archiving/test_archive_claim.py for ``raftlog start --move-archive``.
+tests/broker/recovery/from_archive/test_archive_claim.py for ``raftlog start --move-archive``.
 """
 
 import asyncio
@@ -20,8 +20,8 @@ from msgspec.structs import replace
 
 import raftlog
 from raftlog import aio
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import found
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
 from raftlog.client.admin.queues import QueueMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import (

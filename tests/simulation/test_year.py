@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftlog.broker.hosting.loss_reports import LossReports
+from raftlog.broker.recovery.loss.loss_reports import LossReports
 from raftlog.client.cluster.producer_id_pool import Identity, Lease, ProducerIdPool
 from raftlog.client.producer.core import ProducerCore
 from simulator.checks.observed_state import Violation

@@ -20,9 +20,9 @@ from raftlog.archive import folder_bucket
 from raftlog.archive.bucket import ListedObject
 from raftlog.archive.open_bucket import open_cluster_folder
 from raftlog.archive.ownership import find_cut
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import choose_plan
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.storage import real_disk
 from raftlog.testing import LocalCluster
 from tests.stored.fixture import ARCHIVE, BROKERS, CLUSTER, HERE, OPENED_AFTER_MS, Manifest

@@ -12,8 +12,8 @@ from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.nodes.node_folders import NodeProbe
 from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.archive.ownership import record_archive_move
-from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
+from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Claim
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.errors import RaftlogError
 from raftlog.net.network import real_runtime

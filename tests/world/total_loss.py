@@ -14,9 +14,9 @@ from raftlog.actors.cluster.cluster_archive import now_ms
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut
 from raftlog.archive.ownership import find_cut
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.errors import RaftlogError
 from raftlog.storage.identity import store_identity

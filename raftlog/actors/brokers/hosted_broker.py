@@ -33,10 +33,10 @@ from raftlog.actors.options import broker_name
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
 from raftlog.broker.bootstrap.founding import found
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
 from raftlog.broker.replication.peers import Address
 from raftlog.broker.start import start_broker
 from raftlog.broker.tuning import open_files

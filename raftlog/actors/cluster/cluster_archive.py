@@ -17,9 +17,9 @@ from raftlog.archive.cuts import Cut, newest_readable_cut
 from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.archive.ownership import check_archive_unused, find_cut, record_archive_move, take
 from raftlog.archive.points import last_saved_cut, mark_before_restore
-from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog
+from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Claim
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, DataNotFound, ForeignDataDir
 from raftlog.net.rpc import MetadataCommandRequest

@@ -58,8 +58,8 @@ from raftlog.archive.bucket import Bucket
 from raftlog.archive.cuts import list_cuts, newest_readable_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.ownership import save, take
-from raftlog.broker.archiving.restore.archive_restore import is_complete
 from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade_error
+from raftlog.broker.recovery.from_archive.archive_restore import is_complete
 from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig

@@ -31,8 +31,8 @@ from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
 from raftlog.archive.cuts import Group
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_back
-from raftlog.broker.bootstrap.loss_assessment import describe_replica
-from raftlog.broker.bootstrap.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
+from raftlog.broker.recovery.forced.loss_assessment import describe_replica
+from raftlog.broker.recovery.forced.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
 from raftlog.errors import RaftlogError
 from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
 from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity

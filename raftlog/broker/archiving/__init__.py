@@ -7,5 +7,6 @@ of the broker:
 - ``access``: reading and writing the archive's objects. Every other part of the broker may import it.
 - ``volumes``: copying a partition's volumes to the archive, and keeping them there.
 - ``cuts``: writing cuts while the cluster runs, and when it stops.
-- ``restore``: deciding what happens to the archive at a start, and restoring a cluster from a cut.
+
+``broker.recovery.from_archive`` decides what happens to the archive at a start, and restores a cluster.
 """

@@ -557,7 +557,7 @@ class TransactionCoordinator:
         """Return True if the producer id was allocated before the latest forced recovery.
 
         A forced recovery resumes the cluster after the permanent loss of a majority (see
-        ``broker/bootstrap/forced_recovery.py``). It may have lost the coordinator's latest changes.
+        ``broker/recovery/forced/forced_recovery.py``). It may have lost the coordinator's latest changes.
         Partitions may then know higher epochs of this producer id than the coordinator does, and would
         mistake new batches for duplicates.
         """

@@ -1,8 +1,8 @@
 """Manages the set of replicas that run on a broker, and the background work on them.
 
 Begin with ``replica_manager.py``, which creates, opens and deletes replicas according to the metadata, and
-lists them in the table of ``replica_table.py``. ``replica_repair.py`` repairs damaged replicas from peers,
-and ``housekeeping.py`` lets each replica drop the data that it no longer needs.
+lists them in the table of ``replica_table.py``. ``housekeeping.py`` lets each replica drop the data that it
+no longer needs.
 
 The other modules observe the replicas for health checks and metrics. ``dead_letter_counts.py`` counts the
 dead letters in the topics that ``dead_letter_topics.py`` finds. ``group_status.py`` says whether groups make

@@ -15,10 +15,10 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftlog.broker.hosting.background_failures import BackgroundFailures
-from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
+from raftlog.broker.recovery.loss.loss_reports import LossReports
 from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import NotLeader, RaftlogError

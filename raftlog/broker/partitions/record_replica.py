@@ -33,7 +33,8 @@ class RecordReplica(AssignedReplica[PartitionState]):
     host: PartitionHost
     settings: TopicConfig
     unreported_skipped_ranges: frozenset[tuple[int, int]] = frozenset()
-    """The lost ranges that readers have skipped, until ``hosting/loss_reports.py`` has reported them."""
+    """The lost ranges that readers have skipped, until ``recovery/loss/loss_reports.py`` has reported them.
+    """
     archive_faults: frozenset[tuple[int, int]] = frozenset()
     """The ranges that reads have found missing or damaged in the archive, until they are readable again."""
     absent_ranges: tuple[tuple[int, int], ...] = ()

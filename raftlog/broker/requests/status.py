@@ -3,8 +3,8 @@
 Some replicas exist on this broker but are out of service, because their data is lost or damaged or was
 written by a newer release. They are never opened, and messages to them are dropped. They therefore neither
 vote nor acknowledge, and no empty replica takes the place of one that has lost its votes and acknowledged
-entries. The status lists them with the reason until they are repaired (``hosting/replica_repair.py``) or the
-metadata group replaces them.
+entries. The status lists them with the reason until they are repaired (``recovery/repair/replica_repair.py``)
+or the metadata group replaces them.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
-from raftlog.broker.partitions.other_copies import accepted_ranges
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
+from raftlog.broker.recovery.loss.other_copies import accepted_ranges
 from raftlog.broker.replication.replica import Replica
 from raftlog.net import rpc
 from raftlog.net.rpc import BrokerRow, ReplicaRow

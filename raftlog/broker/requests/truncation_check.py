@@ -2,10 +2,10 @@
 
 With ``flush="interval"``, a power failure can lose committed records, and later records then reuse their
 offsets. The permanent loss of a majority can do the same in any topic
-(``broker/bootstrap/loss_assessment.py``). A consumer therefore sends the term of the last record that it has
-read. Only the leader of a term assigns offsets in that term, so the same term at that offset means the same
-record, and the same records before it. If the term differs or the log is shorter, the consumer and the log
-agree only up to the log's last entry with that term or a lower one.
+(``broker/recovery/forced/loss_assessment.py``). A consumer therefore sends the term of the last record that
+it has read. Only the leader of a term assigns offsets in that term, so the same term at that offset means the
+same record, and the same records before it. If the term differs or the log is shorter, the consumer and the
+log agree only up to the log's last entry with that term or a lower one.
 """
 
 from __future__ import annotations

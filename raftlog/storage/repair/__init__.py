@@ -5,5 +5,5 @@ can prove the frames before it correct.
 
 This package imports the lower storage layers, including ``recovery``. Start reading at ``segments/damage``
 (why data from any peer can be trusted), then ``damage_registry`` (what is damaged) and ``log_repair``. The
-requests to peers are in ``raftlog.broker.hosting.replica_repair``.
+requests to peers are in ``raftlog.broker.recovery.repair.replica_repair``.
 """

@@ -16,7 +16,7 @@ from raftlog.actors.cluster import former_data
 from raftlog.actors.cluster.former_data import FormerData, FormerFolder, compare
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.client.admin.health import check, judge
 from raftlog.net.rpc import RemovedFolderRow

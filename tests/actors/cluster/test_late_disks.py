@@ -17,8 +17,8 @@ from raftlog.actors.cluster import autostart, awaited_clusters, cluster_host, la
 from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.nodes import node_folders, node_inventory
 from raftlog.actors.nodes.node_inventory import RayNode
-from raftlog.broker.archiving.restore.takeover import Takeover
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.errors import ConfigError, DataDirError, DataNotFound
 from raftlog.storage.real_disk import RealDisk

@@ -20,7 +20,7 @@ from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.nodes.metadata_logs import read_logs_here
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
-from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.cli.session import Session
 from raftlog.client.cluster.cluster_client import ClusterClient

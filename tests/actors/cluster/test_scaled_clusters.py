@@ -14,9 +14,9 @@ from raftlog.actors.cluster.cluster_plan import MajorityLost, plan_cluster
 from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.nodes.node_folders import NodeProbe
 from raftlog.actors.nodes.node_inventory import RayNode
-from raftlog.broker.bootstrap.forced_recovery import examine
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS
+from raftlog.broker.recovery.forced.forced_recovery import examine
 from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy

@@ -13,8 +13,8 @@ from raftlog import aio
 from raftlog.archive.bucket import ListedObject
 from raftlog.archive.cuts import RUNNING, Cut, CutIndex, newest_cut, read_pieces
 from raftlog.archive.ownership import find_cut, save, take
-from raftlog.broker.archiving.restore.archive_restore import finish_restore, restore_broker
-from raftlog.broker.archiving.restore.takeover import Takeover
+from raftlog.broker.recovery.from_archive.archive_restore import finish_restore, restore_broker
+from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from raftlog.errors import CorruptBatch

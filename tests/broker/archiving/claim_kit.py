@@ -7,8 +7,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftlog.archive.ownership import record_archive_move
-from raftlog.broker.archiving.restore.archive_claim import ArchiveClaim, Claim
 from raftlog.broker.bootstrap.metadata_logs import read_metadata_log
+from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Claim
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftlog.broker.archiving.restore.point_check import verify_point
+from raftlog.broker.recovery.from_archive.point_check import verify_point
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried
 from tests.broker.archiving.archive_kit import Site, close_clusters
 

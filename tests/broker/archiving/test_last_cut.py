@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog.archive.ownership import save
-from raftlog.broker.archiving.restore.archive_restore import is_complete
+from raftlog.broker.recovery.from_archive.archive_restore import is_complete
 from raftlog.state.metadata import FEATURE_LEVEL_MAX
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Cutting, Site, close_clusters  # noqa: F401

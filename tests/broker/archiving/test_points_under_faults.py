@@ -21,7 +21,7 @@ from raftlog.archive.cuts import cut_name
 from raftlog.archive.points import resolve_point
 from raftlog.archive.records import read_batches
 from raftlog.archive.topics import ArchivedTopics
-from raftlog.broker.archiving.restore.point_check import verify_point
+from raftlog.broker.recovery.from_archive.point_check import verify_point
 from raftlog.errors import RaftlogError
 from raftlog.record.codec import decode_batch
 from simulator.environment.short_intervals import KEPT_S, UPKEEP, hurried

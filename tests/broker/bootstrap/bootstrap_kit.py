@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
-from raftlog.broker.bootstrap.loss_assessment import LossAssessment
+from raftlog.broker.recovery.forced.forced_recovery import examine, force_recovery
+from raftlog.broker.recovery.forced.loss_assessment import LossAssessment
 from tests.broker.host_kit import Host
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftlog.broker.hosting.background_failures import RECENT_S
-from raftlog.broker.hosting.loss_reports import LossReports
 from raftlog.broker.partitions.compaction import PartitionCompaction
+from raftlog.broker.recovery.loss.loss_reports import LossReports
 from raftlog.client.admin.health import judge
 from tests.broker.archiving.archive_kit import Site, close_clusters
 

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftlog.broker.partitions.volume_salvage import salvage_volumes
 from raftlog.broker.partitions.volume_transfer import VolumeTransfer
+from raftlog.broker.recovery.loss.volume_salvage import salvage_volumes
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.replica_volumes import ReplicaVolumes
 from tests.broker.partitions.partition_kit import Compacted, compacted, damage, first_volume

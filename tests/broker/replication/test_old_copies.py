@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.bootstrap.forced_recovery import examine, force_recovery
 from raftlog.broker.bootstrap.metadata_logs import check_no_old_copies, read_metadata_log
+from raftlog.broker.recovery.forced.forced_recovery import examine, force_recovery
 from raftlog.broker.replication.old_copies import SAVE_INTERVAL_S
 from raftlog.errors import DamagedData, DataDirError
 from raftlog.storage.outdated import mark_outdated
