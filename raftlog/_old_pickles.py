@@ -25,6 +25,9 @@ MOVED: Final = {
     "raftlog.client.queue.task_admin": "raftlog.queues.task_admin",
     "raftlog.client.sync.table": "raftlog.client.consumer.sync_table",
     "raftlog.client.transaction_admin": "raftlog.client.admin.transactions",
+    "raftlog.record.time_field": "raftlog.model.time_field",
+    "raftlog.regrouping": "raftlog.processing.regrouping",
+    "raftlog.stateful": "raftlog.model.stateful",
 }
 """Maps each module that an old pickle may name to the module that has its classes now."""
 _REMOVED_PACKAGES: Final = ("raftlog.client.processing", "raftlog.client.queue", "raftlog.client.sync")

@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Literal
 
+from raftlog.model.stateful import span_ms
 from raftlog.processing.joins.operators import AsOfJoin, IntervalJoin, Join
 from raftlog.record.types import Record
-from raftlog.stateful import span_ms
 from raftlog.util.units import Span
 
 __all__ = ["Join", "as_of", "interval"]

@@ -18,13 +18,13 @@ import msgspec
 
 from raftlog.archive import cuts
 from raftlog.broker.replication import message_codec
+from raftlog.model.volume import Volume
 from raftlog.net import handshake, rpc
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.processing.aggregates import blocks
 from raftlog.processing.joins import operators as joins
 from raftlog.processing.stored_state import layout as state_layout
 from raftlog.raft.types import AppendRequest, HardState
-from raftlog.record.volume import Volume
 from raftlog.state import groups
 from raftlog.state.command import SnapshotStruct
 from raftlog.storage.background_process import _Response

@@ -15,9 +15,9 @@ from raftlog.cli.json_records import json_records
 from raftlog.cli.lines import BadLine, TextLines
 from raftlog.client.runs.records import HeadRecord, RunContents
 from raftlog.errors import ConfigError, ProtocolError
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import DUE_HEADER, due_ms
 from raftlog.net.tunnel import Message
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import DUE_HEADER, due_ms
 from raftlog.record.types import Record
 from raftlog.serve.messages import UnreadableTask, decode_call
 from tests.random_inputs import damaged, damages, inputs

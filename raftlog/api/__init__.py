@@ -7,5 +7,6 @@ may import ``restoring``, ``processing``, ``queues``, ``client`` and the basic p
 import ``raftlog.actors`` only inside the functions that need it, so that the API works without Ray.
 
 ``lifecycle`` implements ``raftlog.start`` and ``shutdown``. It is above ``raftlog.actors``, because the
-actors that it starts use a Log themselves.
+actors that it starts use a Log themselves. ``functions`` is above that, and has the signatures of all
+top-level functions.
 """

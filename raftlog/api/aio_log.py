@@ -49,6 +49,7 @@ from raftlog.processing.mirror.arguments import plan_mirror
 from raftlog.processing.mirror.destination import prepare_destination
 from raftlog.processing.planning.arguments import warn_if_actor_options
 from raftlog.processing.planning.stages import PlannedStage, plan_stages, with_batch_format
+from raftlog.processing.regrouping import Source
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state_lookup import AioStateTable, StateFormat
 from raftlog.processing.stateful_stage.topic import stored_watermarks
@@ -60,7 +61,6 @@ from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, Letter
 from raftlog.queues.schedule_runs import run_schedule
 from raftlog.queues.task_admin import TaskAdmin, TaskDetails, Unfinished
 from raftlog.record.value_types import ReadT, ValueT
-from raftlog.regrouping import Source
 from raftlog.restoring.methods import RestoreMethods
 from raftlog.serde import Serde, json
 from raftlog.util.names import flatten_topic_names, validate_topic_name

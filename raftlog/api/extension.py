@@ -1,9 +1,9 @@
 """The client internals that the packages ``data``, ``schemas``, ``serve`` and ``console`` may use.
 
 These packages are built on top of the client. They import only the public API, ``client.admin``, ``record``,
-``archive`` and this module, and they never touch private attributes of a ``Log`` or a producer. A change to
-``queues``, ``processing``, ``net``, ``state`` or the rest of ``client`` therefore only has to keep the names
-in this module working. These names are not part of the public API.
+``model``, ``archive`` and this module, and they never touch private attributes of a ``Log`` or a producer. A
+change to ``queues``, ``processing``, ``net``, ``state`` or the rest of ``client`` therefore only has to keep
+the names in this module working. These names are not part of the public API.
 """
 
 from __future__ import annotations

@@ -11,9 +11,12 @@ from raftlog.archive.coordinators import ArchivedCoordinators
 from raftlog.archive.cuts import Cut, CutIndex, ObjectRange, newest_cut
 from raftlog.archive.volumes import unbundle_all
 from raftlog.errors import CorruptFrame, DamagedData, DataNotFound, IncompatibleVersion, UnknownTopic
+from raftlog.model.consents import ACCEPTED, ranges_of
+from raftlog.model.restores import Restore
+from raftlog.model.runs import Runs
+from raftlog.model.volume import Volume
 from raftlog.raft.types import Entry
 from raftlog.record.batch import iter_batches
-from raftlog.record.consents import ACCEPTED, ranges_of
 from raftlog.record.frame import (
     FRAME_BYTES_MAX,
     FRAME_HEADER_BYTES,
@@ -22,9 +25,6 @@ from raftlog.record.frame import (
     iter_frames,
     parse_frame,
 )
-from raftlog.record.restores import Restore
-from raftlog.record.runs import Runs
-from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
 from raftlog.state.metadata import FEATURE_LEVEL_MAX, METADATA_TOPIC_ID, MetadataState
 from raftlog.state.partition import PartitionState

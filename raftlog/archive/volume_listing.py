@@ -19,7 +19,7 @@ from typing import Final
 
 from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.archive.volumes import base_offset_in_name, volume_name, volumes_folder
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 
 DAMAGED: Final = ".damaged"
 """When a reader finds damage in an archived volume file, it reports the damage by creating an empty object.

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple, TypeAlias
 
 from raftlog.archive.bucket import Bucket, missing_object_error
 from raftlog.errors import CorruptBatch
+from raftlog.model.volume import Volume
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.find_time import find_time
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.volumes.bundles import decode_bundle, position_of
 from raftlog.storage.volumes.reader import damaged_frames
 from raftlog.storage.volumes.volume_file import TRAILER_BYTES, VolumeIndex, read_index

@@ -63,7 +63,7 @@ def _describe(loss: PendingLoss) -> str:
     from raftlog.client.admin.health.phrases import brokers_phrase
     from raftlog.client.admin.pending_losses import ABSENT, ARCHIVE, UNPROVEN, UNREADABLE
     from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
-    from raftlog.record.consents import name_ranges
+    from raftlog.model.consents import name_ranges
 
     name = f"{loss.topic}[{loss.partition}]"
     start = loss.start_offset

@@ -224,7 +224,7 @@ def check(
     """Check whether a user may perform an operation, and show the deciding ACL. Exit with 1 if it is
     denied.
     """
-    from raftlog.record.pipeline_layout import find_namesakes
+    from raftlog.model.pipeline_layout import find_namesakes
     from raftlog.security.acl_syntax import parse_acls
     from raftlog.security.acls import Authorizer, Permission
     from raftlog.security.users import Client

@@ -30,8 +30,8 @@ from raftlog.cli.session import ClusterOption, connected, for_terminal, is_stdou
 from raftlog.cli.times import TIMES_HELP, check_number, say_time
 from raftlog.cli.topics import TopicArgument
 from raftlog.errors import ConfigError, CorruptBatch, RaftlogError, StaleMember
-from raftlog.record.search import PATTERN_HELP
 from raftlog.util.names import did_you_mean
+from raftlog.util.record_search import PATTERN_HELP
 from raftlog.util.times import parse_time
 
 if TYPE_CHECKING:

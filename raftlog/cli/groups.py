@@ -22,9 +22,9 @@ from raftlog.cli.session import ClusterOption, JsonOption, connected, console, p
 from raftlog.cli.tables import Table
 from raftlog.cli.times import POINT_HELP, TIMES_HELP, as_written, check_number, say_time
 from raftlog.errors import ConfigError, RaftlogError, UnknownGroup
-from raftlog.record.pipeline_layout import PipelineLayout, late_topic_of
-from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.record.time_status import LateRecords, explain_lateness
+from raftlog.model.pipeline_layout import PipelineLayout, late_topic_of
+from raftlog.model.state_records import REPLAY_EFFECTS
+from raftlog.model.time_status import LateRecords, explain_lateness
 from raftlog.util.times import parse_time
 from raftlog.util.totals import Total
 from raftlog.util.units import format_rounded_duration
@@ -201,7 +201,7 @@ def _group_heading(group: GroupDescription) -> str:
     """Return the first line of a group's description, with rich markup."""
     from rich.markup import escape
 
-    from raftlog.record.mirror_notes import mirrored_topic
+    from raftlog.model.mirror_notes import mirrored_topic
 
     facts = [group.state, f"epoch {group.epoch}", escape(group.assignor)]
     if group.protocol == "classic":
@@ -279,7 +279,7 @@ def _members_table(group: GroupDescription) -> Table:
 
 def _offsets_table(group: GroupDescription) -> Table:
     """Return the table of a group's committed offset and lag in each partition."""
-    from raftlog.record.mirror_notes import decode_note
+    from raftlog.model.mirror_notes import decode_note
 
     rows = Table(
         "topic",

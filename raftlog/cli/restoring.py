@@ -15,7 +15,7 @@ from raftlog.cli.questions import ask
 from raftlog.cli.session import say, waiting_for
 from raftlog.cli.times import say_time
 from raftlog.errors import NoRestorePoint, RaftlogError
-from raftlog.record.pipeline_layout import group_of_state, pipeline_of, pipeline_of_stage, state_topic_of
+from raftlog.model.pipeline_layout import group_of_state, pipeline_of, pipeline_of_stage, state_topic_of
 from raftlog.util.commands import shell_command
 from raftlog.util.units import format_setting
 from raftlog.util.visible import visible

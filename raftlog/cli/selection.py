@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import typer
 
 from raftlog.errors import ConfigError
-from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
+from raftlog.util.record_search import Filter, Pattern, encode_pattern, parse_pattern
 
 if TYPE_CHECKING:
     from raftlog.client.consumer.sync_consumer import Consumer

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Sequence
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypedDict, TypeVar
 
+from raftlog.model.stateful import EventTime, State
 from raftlog.record.types import TopicPartition
 from raftlog.record.value_types import Deserializes, ValueT
-from raftlog.stateful import EventTime, State
 from raftlog.util.units import Size, Span
 
 F = TypeVar("F", bound=Callable[..., Any])

@@ -16,9 +16,9 @@ from raftlog.client.admin.descriptions import QUEUE_PROTOCOL, DeadLetterCount, G
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.client.admin.stages import StageRow, find_slowest, row_of
 from raftlog.console.sampler import Sample
-from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.pipeline_layout import late_topic_of, pipeline_of_stage
-from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.model.mirror_notes import mirrored_topic
+from raftlog.model.pipeline_layout import late_topic_of, pipeline_of_stage
+from raftlog.model.table_findings import TABLES_PREFIX
 
 
 @dataclass(eq=False)

@@ -19,8 +19,8 @@ from raftlog.console.listing import paginate
 from raftlog.console.sampler import TREND_WINDOW_S, Sampler
 from raftlog.console.series import POINTS_MAX
 from raftlog.console.site import SITE, json_response
-from raftlog.record.pipeline_layout import internal_topic_of
-from raftlog.record.worker_status import WORKING
+from raftlog.model.pipeline_layout import internal_topic_of
+from raftlog.model.worker_status import WORKING
 from raftlog.util.totals import Total
 
 routes = web.RouteTableDef()

@@ -24,7 +24,7 @@ from raftlog.api.extension import (
 from raftlog.config import ConsumerConfig
 from raftlog.console.record_rows import Marker, Row, find_rows
 from raftlog.errors import ConfigError, LogTruncated, OffsetOutOfRange
-from raftlog.record.search import Filter
+from raftlog.util.record_search import Filter
 
 ROWS_MAX: Final = 50
 """The maximum number of rows in one update. If more records have arrived, the last ones of each partition are

@@ -18,8 +18,8 @@ from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import decode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
-from raftlog.record.search import Filter, Pattern
 from raftlog.record.types import Record
+from raftlog.util.record_search import Filter, Pattern
 
 PREVIEW_BYTES: Final = 4096
 """In the list of records, each key, value and header value is truncated to this many bytes."""

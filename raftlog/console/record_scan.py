@@ -45,7 +45,7 @@ from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, iter_frames
 from raftlog.record.gap import offsets_between
-from raftlog.record.search import Filter
+from raftlog.util.record_search import Filter
 
 SEARCH_BYTES: Final = 1 << 20
 """The size of each fetch when the scan has a filter."""

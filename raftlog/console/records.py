@@ -25,8 +25,8 @@ from raftlog.console.record_rows import DETAIL_BYTES, record_at, to_display_data
 from raftlog.console.record_scan import Scan
 from raftlog.console.site import SITE, Site, json_response
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError
-from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
 from raftlog.util.names import validate_topic_name
+from raftlog.util.record_search import Filter, Pattern, encode_pattern, parse_pattern
 
 if TYPE_CHECKING:
     from raftlog.api.extension import PartitionView, TopicView
@@ -57,7 +57,7 @@ async def records(request: web.Request) -> web.StreamResponse:
     - from: "start", "end", an offset, or "@" followed by milliseconds since the epoch.
     - order: "oldest" or "newest" first. The default is "newest" when starting from the end, and "oldest"
       otherwise.
-    - key, search: Filters, as described in ``raftlog.record.search``.
+    - key, search: Filters, as described in ``raftlog.util.record_search``.
     - hidden=1: Include transaction markers and the records of aborted and open transactions.
     - count: The number of rows to return.
     - follow=1: Stream new records indefinitely.

@@ -28,7 +28,7 @@ from raftlog.client.admin.unknown import (
 )
 from raftlog.console.series import Series
 from raftlog.errors import AuthenticationFailed, RaftlogError
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX
 
 if TYPE_CHECKING:
     from raftlog import aio

@@ -16,7 +16,7 @@ from raftlog.console.listing import paginate
 from raftlog.console.sampler import Sample
 from raftlog.console.settings import setting_rows
 from raftlog.console.site import SITE, json_response
-from raftlog.record.pipeline_layout import late_topic_of, pipeline_of_stage
+from raftlog.model.pipeline_layout import late_topic_of, pipeline_of_stage
 from raftlog.util.totals import Total
 from raftlog.util.units import format_setting
 

@@ -34,14 +34,14 @@ from raftlog.data.planning import SAMPLE_BYTES, sample_offsets, with_size_estima
 from raftlog.data.reading import Fetched, Sample, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, CorruptBatch, DataNotFound, IncompleteRead, RaftlogError
-from raftlog.record.consents import covers
+from raftlog.model.consents import covers
+from raftlog.model.runs import Runs
 from raftlog.record.frame import Buffer
-from raftlog.record.runs import Runs
 from raftlog.util.names import validate_topic_name
 
 if TYPE_CHECKING:
     from raftlog.api.extension import ClusterClient
-    from raftlog.record.volume import Volume
+    from raftlog.model.volume import Volume
 
 logger = logging.getLogger("raftlog.data")
 

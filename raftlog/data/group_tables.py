@@ -27,7 +27,7 @@ from weakref import WeakSet
 from raftlog.api.extension import client_of
 from raftlog.client.admin.losses import store_loss
 from raftlog.data.groups import committed_rows
-from raftlog.record.table_findings import (
+from raftlog.model.table_findings import (
     KINDS,
     TABLE_RANGE,
     TABLES_PREFIX,
@@ -87,7 +87,7 @@ class GroupProgress:
     is last.
     """
     findings: Mapping[str, int] = field(default_factory=dict)
-    """The Unix time at which each kind of finding last occurred. See ``record/table_findings.py``."""
+    """The Unix time at which each kind of finding last occurred. See ``model/table_findings.py``."""
     unstored: frozenset[str] = frozenset()
     """The kinds of warning about wrong table values whose latest occurrence could not be stored in the
     cluster's metadata.

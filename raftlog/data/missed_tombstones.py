@@ -23,7 +23,7 @@ from raftlog.config import is_compacted
 from raftlog.data.groups import committed_rows
 from raftlog.data.reading import fetch
 from raftlog.errors import OffsetOutOfRange
-from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.model.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 

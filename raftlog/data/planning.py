@@ -30,9 +30,9 @@ from raftlog.data.groups import committed_offsets
 from raftlog.data.reading import TABLE_BYTES, Sample, fetch, measure
 from raftlog.data.spans import Span, Where, resolve
 from raftlog.errors import ConfigError, OffsetOutOfRange
+from raftlog.model.losses import recovery_advice
 from raftlog.record.frame import Buffer
 from raftlog.record.gap import offsets_between
-from raftlog.record.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name
 

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeAlias, Type
 
 from raftlog.api.extension import OFFSET_EARLIEST, OFFSET_LATEST, to_ms
 from raftlog.errors import ConfigError, OffsetOutOfRange
+from raftlog.model.volume import Volume
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import TopicPartition
-from raftlog.record.volume import Volume
 
 if TYPE_CHECKING:
     from raftlog.archive.topics import NewestRecords

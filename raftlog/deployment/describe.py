@@ -18,7 +18,7 @@ from raftlog.deployment.observed import Job, storable
 from raftlog.deployment.progress import Group, Watch, stall_s, stored_id
 from raftlog.deployment.status import DeploymentStatus, JobStatus, LoopStatus, State, VersionStatus
 from raftlog.errors import RaftlogError
-from raftlog.record.worker_status import WAITING
+from raftlog.model.worker_status import WAITING
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import Sample
 

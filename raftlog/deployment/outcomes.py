@@ -7,7 +7,7 @@ from typing import NamedTuple
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, VersionStatus
 from raftlog.deployment.wording import version_note
 from raftlog.errors import DeployFailed
-from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.util.commands import shell_command
 
 

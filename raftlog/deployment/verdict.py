@@ -15,7 +15,7 @@ from raftlog.client.work.protocol import GroupGuard, LoopId
 from raftlog.deployment.declaration import Version
 from raftlog.deployment.observed import Job, storable
 from raftlog.deployment.progress import Group, Watch
-from raftlog.record.pipeline_layout import pipeline_of
+from raftlog.model.pipeline_layout import pipeline_of
 from raftlog.util.units import format_rounded_duration
 
 CONFIRM_S: Final = 30.0

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from raftlog.broker.queues.deliveries import Deliveries
 from raftlog.broker.queues.task_queues import TaskQueue
 from raftlog.errors import RaftlogError
-from raftlog.record.runs import OFFSET_MAX
+from raftlog.model.runs import OFFSET_MAX
 
 
 class Allowance(NamedTuple):

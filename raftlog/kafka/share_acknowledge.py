@@ -42,7 +42,7 @@ from raftlog.kafka.share_sessions import (
     id_of,
     sessions_of,
 )
-from raftlog.record.runs import OFFSET_MAX, Runs
+from raftlog.model.runs import OFFSET_MAX, Runs
 from raftlog.security.acls import Operation, Resource
 from raftlog.util.futures import settle
 

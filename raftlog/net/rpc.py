@@ -13,9 +13,9 @@ from typing import Any, ClassVar, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
-from raftlog.record.consents import BlockedRange
-from raftlog.record.losses import Loss
-from raftlog.record.volume import Volume
+from raftlog.model.consents import BlockedRange
+from raftlog.model.losses import Loss
+from raftlog.model.volume import Volume
 
 RPC_VERSION_MIN: Final = 2
 """All releases of 1.x speak only version 1, so the handshake rejects their clients and brokers."""
@@ -630,7 +630,7 @@ class ReplicaRow(Struct, frozen=True):
     repeats what the controller last told it.
     """
     waits_for: str = ""
-    """What has to happen before ``fault`` ends. See ``raftlog.record.replica_faults``."""
+    """What has to happen before ``fault`` ends. See ``raftlog.model.replica_faults``."""
     awaited_brokers: Sequence[int] = ()
     """The ids of the brokers that are down, and that may have the replica's damaged records."""
 

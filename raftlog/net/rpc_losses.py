@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from raftlog.model.consents import KnownLoss
+from raftlog.model.losses import Loss
 from raftlog.net.rpc import Empty, Request, Struct
-from raftlog.record.consents import KnownLoss
-from raftlog.record.losses import Loss
 
 
 class StoreLossRequest(Request[Empty], frozen=True):

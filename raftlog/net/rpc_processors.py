@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftlog.model.time_status import TimeStatus
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net.rpc import Empty, Request, Struct
-from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 
 
 class ReportWorkerRequest(Request[Empty], frozen=True):

@@ -6,8 +6,8 @@ fields are added at the end.
 
 from __future__ import annotations
 
+from raftlog.model.volume import Volume
 from raftlog.net.rpc import Request, Struct
-from raftlog.record.volume import Volume
 
 
 class LogFramesResponse(Struct, frozen=True):

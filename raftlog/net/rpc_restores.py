@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftlog.model.restores import Restore
 from raftlog.net.rpc import CreateTopicRequest, Empty, GroupOffset, Request, Struct
-from raftlog.record.restores import Restore
 
 RESTORED_BATCHES_MAX: Final = 256
 """The number of batches that one request may carry."""

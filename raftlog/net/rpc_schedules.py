@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from raftlog.model.schedule import Schedule
 from raftlog.net.rpc import Empty, Request, Struct
-from raftlog.record.schedule import Schedule
 
 
 class ScheduleRow(Struct, frozen=True):

@@ -15,10 +15,10 @@ from raftlog.client.consumer.bounded_read import BoundedRead
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError, StateMismatch
+from raftlog.model.losses import SKIPPED
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.stored_state.layout import block_header_in
 from raftlog.record.gap import offsets_between
-from raftlog.record.losses import SKIPPED
 from raftlog.record.types import Record, TopicPartition
 
 log = logging.getLogger("raftlog.client")

@@ -12,6 +12,8 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import InvalidTopic, OffsetOutOfRange
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import ID_HEADER, is_for_another_group
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     FINISHED,
@@ -27,8 +29,6 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.batch import TRANSACTIONAL, iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import ID_HEADER, is_for_another_group
 from raftlog.record.types import Record
 from raftlog.util.names import validate_topic_name
 

@@ -30,6 +30,7 @@ from raftlog.errors import (
     PermissionDenied,
     UnknownTopic,
 )
+from raftlog.model.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.net.network import ignore_exception
 from raftlog.net.rpc_queues import (
     OPEN,
@@ -39,7 +40,6 @@ from raftlog.net.rpc_queues import (
 from raftlog.queues.failures import WorkerFailures
 from raftlog.queues.results import ResultTopic
 from raftlog.queues.task_ids import TaskIds
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")

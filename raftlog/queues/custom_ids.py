@@ -18,13 +18,13 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.errors import ConfigError, RequestTimeout
+from raftlog.model.id_checksums import CHECKSUM_PATTERN
+from raftlog.model.task_records import CALLER_ID_EPOCH, ID_HEADER, TOKEN_PATTERN, Headers
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
 from raftlog.queues.task import TaskId
 from raftlog.record.codec import BatchBuilder
-from raftlog.record.id_checksums import CHECKSUM_PATTERN
 from raftlog.record.partitioner import DefaultPartitioner
-from raftlog.record.task_records import CALLER_ID_EPOCH, ID_HEADER, TOKEN_PATTERN, Headers
 
 ID_CHARS_MAX: Final = 200
 _RESERVED_POLL_S: Final = 0.02

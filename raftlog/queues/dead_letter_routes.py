@@ -27,10 +27,10 @@ from raftlog.client.work.dead_letters import (
 )
 from raftlog.client.work.retries import find_retry_topic, retry_topic_for, timer_kind_of
 from raftlog.errors import ConfigError, InvalidTopic, PermissionDenied, UnknownTask, UnknownTopic
+from raftlog.model.pipeline_layout import PipelineLayout, pipeline_of, pipeline_of_stage
 from raftlog.queues.browsing import QueuePartition, current_topic
 from raftlog.queues.retry_scope import RetryScope
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.pipeline_layout import PipelineLayout, pipeline_of, pipeline_of_stage
 from raftlog.record.types import Headers, Record
 from raftlog.util.commands import shell_command
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftlog.errors import ConfigError
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX
 from raftlog.net.rpc_queues import QueueRow
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
 
 
 def is_in_use(queue: QueueRow) -> bool:

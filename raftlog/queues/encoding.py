@@ -20,11 +20,7 @@ from raftlog.errors import (
     InvalidRecord,
     SerializationError,
 )
-from raftlog.queues.context import QueueContext
-from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.encoding import check_is_list, encode_key, encode_result, encode_value, has_fields
-from raftlog.record.rows import as_bytes
-from raftlog.record.task_records import (
+from raftlog.model.task_records import (
     DUE_HEADER,
     ID_HEADER,
     ONLY_FOR_HEADER,
@@ -32,6 +28,10 @@ from raftlog.record.task_records import (
     PRIORITY_MAX,
     TOKEN_HEADER,
 )
+from raftlog.queues.context import QueueContext
+from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.record.encoding import check_is_list, encode_key, encode_result, encode_value, has_fields
+from raftlog.record.rows import as_bytes
 from raftlog.record.types import GivenHeaders
 from raftlog.serde import json
 from raftlog.util import json_values

@@ -26,10 +26,10 @@ from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.runner import retry_signal
 from raftlog.config import QueueConfig
 from raftlog.errors import ProcessingFailed, RaftlogError
+from raftlog.model.schedule import NAME_HEADER
+from raftlog.model.worker_status import TEXT_CHARS_MAX
 from raftlog.net.rpc_queues import TaskFailure
 from raftlog.queues.task import Task
-from raftlog.record.schedule import NAME_HEADER
-from raftlog.record.worker_status import TEXT_CHARS_MAX
 from raftlog.util.backoff import FIRST_TASK_DELAY_S, backoff_s
 from raftlog.util.visible import redact_secrets, warn_with_traceback
 

@@ -21,6 +21,7 @@ from raftlog.errors import (
     RaftlogError,
     UnknownTopic,
 )
+from raftlog.model.runs import Runs
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksRequest, TakeTasksResponse
 from raftlog.queues.context import QueueContext
@@ -28,7 +29,6 @@ from raftlog.queues.leases import Leases
 from raftlog.queues.receiver import CHUNK_MAX
 from raftlog.queues.start_reports import SAFE_START_WINDOW_S
 from raftlog.queues.task import STARTED
-from raftlog.record.runs import Runs
 
 log = logging.getLogger("raftlog.client")
 

@@ -7,12 +7,12 @@ from typing import Final
 from weakref import ref
 
 from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_queues import HeldTasks
 from raftlog.queues.context import QueueContext
 from raftlog.queues.start_marks import MarkSender
 from raftlog.queues.start_reports import TaskReporter
 from raftlog.queues.task import Task
-from raftlog.record.runs import Runs
 
 
 class Leases:

@@ -29,6 +29,8 @@ from raftlog.errors import (
     TaskLost,
     UnknownTopic,
 )
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import CANCELLED, FAILED
 from raftlog.net.rpc_queues import (
     FINISHED,
     NO_WORKER,
@@ -55,8 +57,6 @@ from raftlog.queues.results import (
 )
 from raftlog.queues.state_queries import TaskReport, TaskStateQueries
 from raftlog.queues.task import NoSuchId, TaskDescription, TaskId, TaskStatus
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import CANCELLED, FAILED
 from raftlog.util.commands import errors_for_cluster
 from raftlog.util.futures import resolve
 from raftlog.util.visible import visible

@@ -24,6 +24,8 @@ from raftlog.errors import (
     TaskLost,
     UnknownTopic,
 )
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import DONE, FAILED, token_of
 from raftlog.net.rpc_queues import (
     transactional_id_of,
 )
@@ -40,8 +42,6 @@ from raftlog.queues.outcomes import (
 from raftlog.queues.results import QueueScope
 from raftlog.queues.task import Task, TaskId
 from raftlog.queues.worker import Worker
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import DONE, FAILED, token_of
 
 log = logging.getLogger("raftlog.client")
 

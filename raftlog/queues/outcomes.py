@@ -33,12 +33,12 @@ from raftlog.errors import (
     TaskLost,
     UnknownReplica,
 )
+from raftlog.model.runs import Runs
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import ITEMS_MAX
 from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest, SettleTasksResponse, TaskFailure
 from raftlog.queues.task import HeldTask, Task
 from raftlog.queues.worker import Worker
-from raftlog.record.runs import Runs
 
 log = logging.getLogger("raftlog.client")
 

@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 
 from raftlog.client.admin.previews.preview import Preview, Tolerant, format_count
 from raftlog.errors import ConfigError, UnknownTask
+from raftlog.model.runs import Runs
 from raftlog.queues.dead_letter_admin import DeadLetterAdmin, LetterOutcome, Offsets
 from raftlog.queues.dead_letter_routes import origin_of
 from raftlog.queues.task_admin import UNFINISHED, TaskAdmin
-from raftlog.record.runs import Runs
 
 _ORIGINS_MAX: Final = 5
 """The number of groups that a preview names."""

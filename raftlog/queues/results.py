@@ -30,12 +30,7 @@ from raftlog.client.work.dead_letters import exists, replication_factor_like
 from raftlog.client.work.work import Output
 from raftlog.config import DAY_MS, ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RaftlogError, TaskCancelled, TaskFailed, UnknownTask
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
-from raftlog.net.rpc_queues import FINISHED, TaskRow
-from raftlog.queues.task import TaskId
-from raftlog.record.batch import iter_batches
-from raftlog.record.codec import decode_batch
-from raftlog.record.task_records import (
+from raftlog.model.task_records import (
     CANCELLED,
     DONE,
     FAILED,
@@ -49,6 +44,11 @@ from raftlog.record.task_records import (
     result_label,
     token_of,
 )
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_queues import FINISHED, TaskRow
+from raftlog.queues.task import TaskId
+from raftlog.record.batch import iter_batches
+from raftlog.record.codec import decode_batch
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.futures import resolve
 from raftlog.util.names import name_with_suffix

@@ -18,11 +18,11 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.work.retries import is_listed
 from raftlog.errors import ConfigError
+from raftlog.model.task_records import ONLY_FOR_HEADER, only_for
 from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from raftlog.queues.browsing import current_topic, describe_at_leader
 from raftlog.queues.default_group import is_in_use
-from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
 from raftlog.record.types import Headers
 
 _NAMES_MAX: Final = 5

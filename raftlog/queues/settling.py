@@ -33,6 +33,8 @@ from raftlog.errors import (
     UseAfterFork,
     WorkerDied,
 )
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import DONE
 from raftlog.queues.context import QueueContext
 from raftlog.queues.encoding import TaskEncoder, check_delay
 from raftlog.queues.failures import Retry
@@ -41,8 +43,6 @@ from raftlog.queues.outcomes import SMALL_RESULT_BYTES
 from raftlog.queues.receiver import TaskReceiver
 from raftlog.queues.task import ACTIVE, HeldTask, Task
 from raftlog.queues.worker import Worker
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import DONE
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span
 

@@ -15,9 +15,9 @@ from typing import Final
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.errors import RaftlogError
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_queues import UNSTARTED_RELEASE_MS, ReportTasksRequest, ReportTasksResponse
 from raftlog.queues.task import FETCHED, STARTED, Task
-from raftlog.record.runs import Runs
 
 SAFE_START_WINDOW_S: Final = UNSTARTED_RELEASE_MS / 3000
 """For this long after receiving a task, a worker may start it without waiting for the leader's confirmation.

@@ -1,6 +1,6 @@
 """Issues the ids of tasks, and checks that an id belongs to the record at its position.
 
-An id ends in a keyed checksum (``record/id_checksums.py``) or, if it is private, in a random token. Releases
+An id ends in a keyed checksum (``model/id_checksums.py``) or, if it is private, in a random token. Releases
 before 2.0 issued ids with neither. Each partition therefore stores the offset from which a checksum is
 required, which is where the partition ended when a queue first asked. The tasks below it keep their plain
 ids.
@@ -31,13 +31,13 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownTopic,
 )
+from raftlog.model.id_checksums import checksum_of, ids_of_range
+from raftlog.model.task_records import Headers, token_of
 from raftlog.net.rpc import OFFSET_ID_CHECKSUMS, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.queues.results import unknown_task
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import ATTRIBUTES_AT, TIMESTAMP_TYPE, iter_batches
 from raftlog.record.codec import decode_batch
-from raftlog.record.id_checksums import checksum_of, ids_of_range
-from raftlog.record.task_records import Headers, token_of
 from raftlog.record.types import BatchRange, Record, RecordMetadata
 
 _READ_BYTES: Final = 16 << 10

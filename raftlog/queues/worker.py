@@ -23,6 +23,8 @@ from raftlog.errors import (
     CorruptBatch,
     RaftlogError,
 )
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import due_ms, priority_of
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksResponse
 from raftlog.queues.context import QueueContext
 from raftlog.queues.fetcher import TaskFetcher
@@ -32,8 +34,6 @@ from raftlog.queues.receiver import CHUNK_MAX, TaskChunk, TaskReceiver
 from raftlog.queues.task import ACTIVE, FETCHED, STARTED, Task
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import due_ms, priority_of
 
 log = logging.getLogger("raftlog.client")
 

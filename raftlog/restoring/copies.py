@@ -13,11 +13,11 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import ArchiveUnavailable, DamagedData
+from raftlog.model.pipeline_layout import pipeline_of
 from raftlog.net.rpc import CreateTopicRequest
 from raftlog.net.rpc_restores import RESTORED_BATCHES_MAX, RestoreBatchesRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import encode_batch
-from raftlog.record.pipeline_layout import pipeline_of
 from raftlog.record.subset import renumbered
 from raftlog.restoring.results import OnProgress
 from raftlog.util.callbacks import call_not_async

@@ -26,18 +26,19 @@ from raftlog.client.consumer.offsets import Offset, PartitionName, to_certain_ms
 from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.client.work.retries import RETRY_TOPIC_PREFIX
 from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, TopicExists, UnknownTopic
-from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
-from raftlog.processing.growth.marker import describe, move_in
-from raftlog.processing.planning.internal_topics import Offsets, first_block, has_records, offsets_at
-from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind
-from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.pipeline_layout import (
+from raftlog.model.mirror_notes import mirrored_topic
+from raftlog.model.pipeline_layout import (
     PipelineLayout,
     internal_topic_of,
     pipeline_of,
     pipeline_of_stage,
     state_topic_of,
 )
+from raftlog.model.stateful import FOREVER
+from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
+from raftlog.processing.growth.marker import describe, move_in
+from raftlog.processing.planning.internal_topics import Offsets, first_block, has_records, offsets_at
+from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.outputs import (
     check_can_be_written_again,
@@ -50,7 +51,6 @@ from raftlog.restoring.positions import progress_now
 from raftlog.restoring.results import EmptiedTopic, RewoundGroup
 from raftlog.restoring.rewind import Rewind
 from raftlog.restoring.target import Target
-from raftlog.stateful import FOREVER
 
 log = logging.getLogger("raftlog.client")
 

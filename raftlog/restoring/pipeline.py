@@ -25,10 +25,10 @@ from raftlog.errors import (
     StateMismatch,
     UnknownGroup,
 )
+from raftlog.model.pipeline_layout import PipelineLayout, state_topic_of
+from raftlog.model.restores import Restore
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, CreateTopicRequest
-from raftlog.record.pipeline_layout import PipelineLayout, state_topic_of
-from raftlog.record.restores import Restore
-from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, copy_records, in_parallel
 from raftlog.restoring.positions import Lineage

@@ -17,12 +17,12 @@ from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, UnknownTopic
+from raftlog.model.pipeline_layout import state_topic_of
+from raftlog.model.state_records import REPLAY_EFFECTS
+from raftlog.model.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
 from raftlog.net.rpc import READ_UNCOMMITTED, GroupOffset
 from raftlog.processing.stateful_stage.topic import last_progress_record
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, InputProgress, Progress
-from raftlog.record.pipeline_layout import state_topic_of
-from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.record.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
 from raftlog.record.types import Record, TopicPartition
 from raftlog.restoring.copies import in_parallel
 from raftlog.restoring.target import Target

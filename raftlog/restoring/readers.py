@@ -33,12 +33,12 @@ from raftlog.errors import (
     StateMismatch,
     UnknownTopic,
 )
+from raftlog.model.pipeline_layout import pipeline_of_stage, state_topic_of
+from raftlog.model.state_records import REPLAY_EFFECTS
+from raftlog.model.table_findings import TABLES_PREFIX
 from raftlog.net.rpc import GroupOffset, MemberRow
 from raftlog.processing.growth.marker import describe
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
-from raftlog.record.pipeline_layout import pipeline_of_stage, state_topic_of
-from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import PartitionCopy, TopicCopy, in_parallel
 from raftlog.restoring.positions import (

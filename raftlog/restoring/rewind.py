@@ -6,8 +6,8 @@ from typing import Final
 
 from raftlog.client.admin.stages import reject_stage
 from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied
+from raftlog.model.pipeline_layout import PipelineLayout
 from raftlog.processing.growth.marker import describe, is_advancing, move_in
-from raftlog.record.pipeline_layout import PipelineLayout
 from raftlog.restoring.target import Target
 
 

@@ -15,11 +15,11 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.compaction_check import compacted_beyond, is_compacted
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
+from raftlog.model.pipeline_layout import state_topic_of
+from raftlog.model.table_findings import TABLES_PREFIX
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.codec import encode_batch
-from raftlog.record.pipeline_layout import state_topic_of
-from raftlog.record.table_findings import TABLES_PREFIX
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, in_parallel
 from raftlog.restoring.positions import (

@@ -15,6 +15,7 @@ from raftlog.client.admin.sync_methods import AllMethods
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.errors import GroupNotEmpty
+from raftlog.model.restores import Restore
 from raftlog.net import rpc
 from raftlog.net.rpc_restores import (
     BeginRestoreRequest,
@@ -24,7 +25,6 @@ from raftlog.net.rpc_restores import (
     RestoresResponse,
 )
 from raftlog.processing.growth.marker import describe
-from raftlog.record.restores import Restore
 from raftlog.util.commands import shell_command
 
 R = TypeVar("R", bound=msgspec.Struct)

@@ -13,10 +13,10 @@ from raftlog.archive.topics import ArchivedPartition, ArchivedTopics
 from raftlog.client.admin.descriptions import PartitionDescription
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ConfigError, DamagedData, DataNotFound, InvalidTopic, TopicExists
-from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage, state_topic_of
-from raftlog.record.restores import Restore
-from raftlog.record.state_records import REPLAY_EFFECTS
-from raftlog.record.task_records import RESULTS_SUFFIX
+from raftlog.model.pipeline_layout import pipeline_of, pipeline_of_stage, state_topic_of
+from raftlog.model.restores import Restore
+from raftlog.model.state_records import REPLAY_EFFECTS
+from raftlog.model.task_records import RESULTS_SUFFIX
 from raftlog.restoring import omissions
 from raftlog.restoring.copies import TopicCopy, copy_records
 from raftlog.restoring.readers import Readers

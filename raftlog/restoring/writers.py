@@ -10,7 +10,7 @@ from raftlog.archive.topics import ArchivedTopics
 from raftlog.client.admin.group_status import status_of
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.errors import DamagedData, DataNotFound, StateMismatch
-from raftlog.record.state_records import REPLAY_EFFECTS
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.restoring.positions import progress_at
 from raftlog.restoring.target import Target
 

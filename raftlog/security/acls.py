@@ -12,8 +12,8 @@ from typing import Final
 
 import msgspec
 
-from raftlog.record.mirror_notes import mirror_group, mirrored_topic
-from raftlog.record.pipeline_layout import (
+from raftlog.model.mirror_notes import mirror_group, mirrored_topic
+from raftlog.model.pipeline_layout import (
     STAGE_PREFIX,
     internal_topic_of,
     pipeline_of_stage,

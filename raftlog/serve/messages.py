@@ -23,7 +23,7 @@ import msgspec
 
 from raftlog.api.extension import TaskId
 from raftlog.errors import DeserializationError, RaftlogError, SerializationError
-from raftlog.record.task_records import ID_HEADER, token_of
+from raftlog.model.task_records import ID_HEADER, token_of
 from raftlog.record.types import Record
 from raftlog.util.json_values import is_tensor, to_plain
 

@@ -1,5 +1,5 @@
 """The part of the metadata that keeps reports of lost or skipped data until they are acknowledged (see
-``record/losses.py``).
+``model/losses.py``).
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from raftlog.errors import ConfigError
-from raftlog.record.losses import OTHER_GROUPS, Loss
+from raftlog.model.losses import OTHER_GROUPS, Loss
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 LOSSES_MAX: Final = 1_000

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
-from raftlog.record.consents import KnownLoss
-from raftlog.record.restores import Restore
+from raftlog.model.consents import KnownLoss
+from raftlog.model.restores import Restore
 from raftlog.security.acls import Acl
 from raftlog.security.users import User
 from raftlog.state.command import CommandCodec, CommandStruct
@@ -362,7 +362,7 @@ class FinishRestore(CommandStruct, frozen=True):
 
 
 class ChangeKnownLosses(CommandStruct, frozen=True):
-    """Add and remove consents and other known losses (see ``record/consents.py``).
+    """Add and remove consents and other known losses (see ``model/consents.py``).
 
     Each added loss comes with the sentence that ``raftlog health`` reports about it, or with an empty string.
     A loss that is already known is not reported again, and one whose topic is gone is ignored.

@@ -28,11 +28,11 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.errors import ConfigError, GroupNotEmpty, OffsetOutOfRange, RaftlogError, TaskLost, UnknownQueue
+from raftlog.model.queue_settings import StoredSettings
+from raftlog.model.runs import OFFSET_MAX, PackedRuns, Runs
+from raftlog.model.task_records import result_label
+from raftlog.model.worker_status import RecentCount
 from raftlog.record.gap import offsets_between
-from raftlog.record.queue_settings import StoredSettings
-from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
-from raftlog.record.task_records import result_label
-from raftlog.record.worker_status import RecentCount
 from raftlog.state.command import CommandStruct
 from raftlog.state.outbox import Outbox, OutboxRow, Result
 from raftlog.state.task_ends import BeginQueuePeriod, PeriodRow, TaskEnds

@@ -20,8 +20,8 @@ from typing import Final, TypeAlias
 import msgspec
 
 from raftlog.errors import ConfigError, RaftlogError
+from raftlog.model.schedule import Schedule
 from raftlog.record.batch import BatchHeader
-from raftlog.record.schedule import Schedule
 from raftlog.state.command import CommandStruct
 
 SCHEDULES_MAX: Final = 1_000

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raftlog.record.runs import PackedRuns, Runs
+from raftlog.model.runs import PackedRuns, Runs
 from raftlog.state.command import CommandStruct
 
 PERIOD_MS: Final = 15 * 60_000

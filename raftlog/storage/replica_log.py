@@ -26,9 +26,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 import msgspec
 
 from raftlog.errors import DamagedData, OffsetOutOfRange, RaftlogError
+from raftlog.model.runs import Runs
 from raftlog.raft.types import ConfState, Entry, HardState, Snapshot
 from raftlog.record.frame import CONF, SEGMENT_END, Buffer
-from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.log_tail import LogTail, TailMemory
 from raftlog.storage.read_turns import ANY_ENTRIES, BYTES_PER_COST, READ_COST, ReadTicket

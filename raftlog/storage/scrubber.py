@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, TypeAlias, cast
 import msgspec
 
 from raftlog.errors import DamagedData, RaftlogError, StorageFull
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk
 from raftlog.storage.identity import IDENTITY_PATH, find_identity

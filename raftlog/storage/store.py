@@ -13,9 +13,9 @@ from contextlib import AbstractAsyncContextManager
 from typing import Final, TypeAlias
 
 from raftlog.errors import Closed, DamagedData, RaftlogError, StorageFailed, StorageFull
+from raftlog.model.volume import Volume
 from raftlog.raft.types import Append, HardState
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk, ReadableFile
 from raftlog.storage.disk_space import DiskSpace

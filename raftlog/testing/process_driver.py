@@ -14,15 +14,15 @@ from raftlog.client.producer.core import plain_integer
 from raftlog.client.settings import ProcessSettings
 from raftlog.client.work.work import Output
 from raftlog.errors import ConfigError, StateMismatch
+from raftlog.model.stateful import FOREVER, span_ms
 from raftlog.processing.calling.output_check import InvalidReturnValue, encoded
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.planning.stages import plan_stages, with_batch_format
+from raftlog.processing.regrouping import Source
 from raftlog.processing.state_lookup import StateFormat
 from raftlog.processing.stored_state.layout import PROGRESS_KEY
 from raftlog.record.encoding import check_is_list, encode_key, encode_value
 from raftlog.record.types import GivenHeaders, Record
-from raftlog.regrouping import Source
-from raftlog.stateful import FOREVER, span_ms
 from raftlog.testing.driver_stages import PlainStage, ProducerCheck, StatefulStage
 from raftlog.util.units import Span
 from raftlog.windows import Window

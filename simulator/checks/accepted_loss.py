@@ -14,8 +14,8 @@ from contextlib import suppress
 from typing import Final
 
 from raftlog.errors import RaftlogError
+from raftlog.model.runs import Runs
 from raftlog.record.frame import FRAME_HEADER_BYTES
-from raftlog.record.runs import Runs
 from simulator.checks.audited_topic import AuditedTopic
 from simulator.checks.observed_state import Violation
 from simulator.environment.page_cache import PAGE_BYTES

@@ -9,7 +9,7 @@ from typing import Any
 
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import DamagedData
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import decode_bundle
 from raftlog.storage.volumes.volume_file import volume_path

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.config import TopicConfig
+from raftlog.model.pipeline_layout import STAGE_PREFIX
 from raftlog.raft.confstack import decode_conf
 from raftlog.raft.types import AppendRequest, ConfState, Entry, Role
 from raftlog.record.frame import Buffer, FrameKind
-from raftlog.record.pipeline_layout import STAGE_PREFIX
 from raftlog.state import groups, transactions
 from raftlog.state.command import UnknownCommand
 from raftlog.state.partition import SetLogStart, decode_command

@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from raftlog import agg, aio, regroup, windows
 from raftlog.errors import RaftlogError
-from raftlog.record.pipeline_layout import state_topic_of
-from raftlog.stateful import EventTime
+from raftlog.model.pipeline_layout import state_topic_of
+from raftlog.model.stateful import EventTime
 from simulator.workloads.processors import AUDIT_SECONDS, GROUP, SINK, SOURCE, Processors, expect_equal
 
 KEYS: Final = 5

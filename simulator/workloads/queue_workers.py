@@ -31,9 +31,9 @@ from typing import Any, Final
 from raftlog import aio
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError, TaskFailed
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import QUEUE_HEADER
 from raftlog.queues.task import Task
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import QUEUE_HEADER
 from raftlog.state.metadata_commands import ChangeGroupSettings
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import SimCluster, broker_name

@@ -23,13 +23,13 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownGroup, UnknownTopic
+from raftlog.model.stateful import FOREVER, EventTime, KeyState, State
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.source_protocol import RejectedOutput
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, EventTime, KeyState, State
 from simulator.environment.sim_cluster import broker_name
 from simulator.workloads.processors import AUDIT_SECONDS, DEAD, PREFIX, Processors, expect_equal
 

@@ -20,10 +20,10 @@ from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ConsumerConfig, ProducerConfig
 from raftlog.errors import CorruptFrame, DamagedData, OffsetOutOfRange, RaftlogError, RecordTooLarge
+from raftlog.model.pipeline_layout import STAGE_PREFIX
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FrameKind
-from raftlog.record.pipeline_layout import STAGE_PREFIX
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.checks.checker import check
 from simulator.checks.deletions import DeletedDamage, RecreatedTopic

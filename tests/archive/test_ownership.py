@@ -15,8 +15,8 @@ from raftlog.archive.ownership import check_archive_unused, check_owner, find_cu
 from raftlog.archive.topics import list_clusters
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, DataNotNew
+from raftlog.model.volume import Volume
 from raftlog.raft.types import ConfState
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
 from simulator.environment.bucket import SimBucket
 from simulator.environment.sim_cluster import SimCluster

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from waiting import until
 
 from raftlog import Log, regroup
+from raftlog.model.worker_status import WorkerReport
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import WorkerReport
 from raftlog.testing.local_cluster import LocalCluster
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 

@@ -24,8 +24,8 @@ import raftlog
 from raftlog import aio
 from raftlog.client import settings as written_settings
 from raftlog.config import ConsumerConfig, ProcessConfig, ProducerConfig, QueueConfig, Settings
+from raftlog.model.queue_settings import STORED_NAMES
 from raftlog.processing.planning.stages import plan_stages
-from raftlog.record.queue_settings import STORED_NAMES
 from tools.reference.settings import TEST_HOOKS
 
 MODULE = Path(written_settings.__file__)

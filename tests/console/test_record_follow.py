@@ -12,7 +12,7 @@ import pytest
 
 from raftlog.console.record_follow import Follower
 from raftlog.errors import LogTruncated, RaftlogError
-from raftlog.record.search import Filter
+from raftlog.util.record_search import Filter
 from tests.client.consumer_kit import TOPIC, fill
 from tests.client.fake_cluster import SimWorld
 from tests.client.fake_partition import FakePartition

@@ -21,9 +21,9 @@ from raftlog.net.rpc import OFFSET_EARLIEST, OffsetAnswer, PartitionRow
 from raftlog.record.batch import BatchHeader, stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import BATCH, encode_frame
-from raftlog.record.search import Filter, Pattern
 from raftlog.record.subset import empty_batch, keep_records
 from raftlog.testing.local_cluster import LocalCluster
+from raftlog.util.record_search import Filter, Pattern
 
 PARTITIONS = 3
 

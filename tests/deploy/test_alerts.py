@@ -15,13 +15,13 @@ import yaml
 
 from raftlog.broker.archiving.access.archive import REMOVALS
 from raftlog.errors import RaftlogError
+from raftlog.model.time_status import TimeStatus
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
-from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.credentials import Credentials
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from simulator.environment.sim_cluster import PORT, broker_name

@@ -10,10 +10,10 @@ from raftlog.archive.cuts import CutIndex, GroupToArchive, write_tail
 from raftlog.archive.ownership import save
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.archiving.volumes.bundling import choose_bundles
+from raftlog.model.volume import Volume
 from raftlog.record.batch import stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import BATCH, encode_frame
-from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import encode_bundle

@@ -9,7 +9,7 @@ import pytest
 
 from raftlog import aio
 from raftlog.config import BrokerConfig
-from raftlog.record.restores import Restore
+from raftlog.model.restores import Restore
 from raftlog.security.scram import ScramClient
 from raftlog.state.metadata_commands import BeginRestore, CreateTopic, DeleteTopic, FinishRestore
 from simulator.environment.loop import ConditionTimeout

@@ -25,13 +25,13 @@ from raftlog import Log
 from raftlog.client.cluster.waiting import Register, block_until
 from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, ProcessingFailed, RaftlogError, RequestTimeout, UseAfterFork
+from raftlog.model.runs import Runs
 from raftlog.queues import sync_queue
 from raftlog.queues.context import QueueContext
 from raftlog.queues.receiver import TaskChunk, TaskReceiver
 from raftlog.queues.settling import Settler
 from raftlog.queues.sync_queue import Queue
 from raftlog.queues.task import Task
-from raftlog.record.runs import Runs
 from raftlog.record.types import Record
 from raftlog.testing.local_cluster import LocalCluster
 from tests.client.interrupts import Interrupted, Steps, steps_of

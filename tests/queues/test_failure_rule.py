@@ -19,7 +19,7 @@ from raftlog.errors import (
     TimeLimitExceeded,
     WorkerDied,
 )
-from raftlog.record.queue_settings import StoredSettings
+from raftlog.model.queue_settings import StoredSettings
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 

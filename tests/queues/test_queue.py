@@ -25,9 +25,9 @@ from raftlog.errors import (
     UnknownTask,
     UnknownTopic,
 )
+from raftlog.model.runs import Runs
 from raftlog.queues import outcome_records, outcomes
 from raftlog.queues.task import Task
-from raftlog.record.runs import Runs
 from simulator.environment.sim_cluster import broker_name
 from tests.queues.queue_world import TOPIC, QueueWorld, work
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftlog.errors import ConfigError
-from raftlog.record.task_records import ONLY_FOR_HEADER, only_for
+from raftlog.model.task_records import ONLY_FOR_HEADER, only_for
 from tests.queues.queue_kit import dead, restart, retry, write_letters
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 

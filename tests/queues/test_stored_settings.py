@@ -20,10 +20,10 @@ from raftlog.errors import (
     TaskFailed,
     UnknownTask,
 )
+from raftlog.model.queue_settings import StoredSettings
+from raftlog.model.task_records import DONE, STATE_HEADER, TOPIC_HEADER
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
 from raftlog.queues.outcomes import SMALL_RESULT_BYTES
-from raftlog.record.queue_settings import StoredSettings
-from raftlog.record.task_records import DONE, STATE_HEADER, TOPIC_HEADER
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import QueueState, SettleTasks
 from tests.queues.queue_kit import restart

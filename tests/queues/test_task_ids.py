@@ -11,9 +11,9 @@ import pytest
 import raftlog
 from raftlog import aio
 from raftlog.errors import PermissionDenied, TaskCancelled, TaskFailed, UnknownTask
+from raftlog.model.id_checksums import checksum_of, ids_of_range
 from raftlog.queues.task import TaskId
 from raftlog.queues.task_ids import TaskIds
-from raftlog.record.id_checksums import checksum_of, ids_of_range
 from raftlog.testing.local_cluster import LocalCluster
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all
 

@@ -26,7 +26,7 @@ from waiting import PATIENCE_S, leader_of, until
 from raftlog import Log
 from raftlog.actors.cluster import launch
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.stateful import EventTime, State
+from raftlog.model.stateful import EventTime, State
 
 CLUSTER = "metered"
 RECORDS = 1000

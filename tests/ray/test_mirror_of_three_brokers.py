@@ -15,7 +15,7 @@ from kafka import TopicPartition as Place
 from waiting import PATIENCE_S, until
 
 import raftlog
-from raftlog.record.mirror_notes import decode_note
+from raftlog.model.mirror_notes import decode_note
 from tests.kafka.abandoned_sockets import close_abandoned_sockets
 from tests.kafka.three_brokers import BROKERS, ThreeBrokers
 from tests.ray.ray_kit import ray_cluster

@@ -22,8 +22,8 @@ from raftlog.record.find_time import find_time
 from raftlog.record.frame import BATCH, encode_frame
 from raftlog.record.layout import varint
 from raftlog.record.record_keys import keys_of, records_without_key
-from raftlog.record.search import Filter
 from raftlog.record.subset import keep_records
+from raftlog.util.record_search import Filter
 from tests.random_inputs import damaged, damages, examples, inputs
 from tests.record.record_kit import batch_of
 

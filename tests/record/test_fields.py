@@ -12,8 +12,8 @@ import pytest
 
 from raftlog import Record
 from raftlog.errors import ConfigError, InvalidField
+from raftlog.model.time_field import TimeField
 from raftlog.record.fields import Field, FieldReader, name_of, path_of
-from raftlog.record.time_field import TimeField
 
 NUMBERS = frozenset({int, float, NoneType})
 

@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raftlog.model.schedule import Schedule
+from raftlog.model.volume import Volume
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net import (
     rpc,
     rpc_archive,
@@ -20,9 +23,6 @@ from raftlog.net import (
 )
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_transactions as txn
-from raftlog.record.schedule import Schedule
-from raftlog.record.volume import Volume
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.acls import CLUSTER_NAME, Operation, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import Need

@@ -11,13 +11,13 @@ import pytest
 
 from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
+from raftlog.model.volume import Volume
 from raftlog.net import (
     rpc,
     rpc_queues,
 )
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import REQUESTS
-from raftlog.record.volume import Volume
 from raftlog.security.acls import Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import acl, dial_as, outcome, refusals, set_acls

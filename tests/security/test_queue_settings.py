@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from raftlog.config import QueueConfig
 from raftlog.errors import PermissionDenied
+from raftlog.model.queue_settings import PROVISIONAL_REVISION, StoredSettings
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest, TakeTasksRequest
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
 from raftlog.security.acls import Operation, Resource
 from tests.broker.users_kit import ANN, acl, dial_as, outcome, refusals, set_acls
 from tests.queues.queue_world import TOPIC, QueueWorld, take_all

@@ -16,6 +16,8 @@ from raftlog.broker.requests import fetch, queue_permissions, queue_requests
 from raftlog.client.admin.health.topics import unprotected_queues
 from raftlog.config import BrokerConfig, QueueConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
+from raftlog.model.queue_settings import StoredSettings
+from raftlog.model.runs import Runs
 from raftlog.net import rpc
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.rpc_queues import (
@@ -28,8 +30,6 @@ from raftlog.net.rpc_queues import (
     TakeTasksRequest,
 )
 from raftlog.net.rpc_security import AlterUserRequest
-from raftlog.record.queue_settings import StoredSettings
-from raftlog.record.runs import Runs
 from raftlog.security.acls import Operation, Pattern, Resource
 from raftlog.security.users import Verifier
 from simulator.environment.sim_cluster import broker_name

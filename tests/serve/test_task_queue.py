@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 from waiting import until
 
+from raftlog.model.id_checksums import checksum_of
 from raftlog.queues.task import TaskId
-from raftlog.record.id_checksums import checksum_of
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftlog.record.losses import OTHER_GROUPS
+from raftlog.model.losses import OTHER_GROUPS
 from raftlog.state import losses
 from raftlog.state.losses import TOTAL_MAX, Losses
 from raftlog.state.metadata import MetadataState

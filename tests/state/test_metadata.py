@@ -28,10 +28,10 @@ from raftlog.errors import (
     from_wire,
     to_wire,
 )
+from raftlog.model.consents import KnownLoss
+from raftlog.model.restores import Restore
 from raftlog.raft.types import Entry
-from raftlog.record.consents import KnownLoss
 from raftlog.record.frame import FrameKind
-from raftlog.record.restores import Restore
 from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import User, Verifier
 from raftlog.state.command import ApplyMismatch, UnknownCommand, UnknownSnapshot

@@ -10,11 +10,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import OffsetOutOfRange, RaftlogError
+from raftlog.model.volume import Volume
 from raftlog.raft.types import Entry
 from raftlog.record.batch import stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import FrameKind
-from raftlog.record.volume import Volume
 from raftlog.state.command import ApplyHalted, ApplyMismatch, UnknownCommand, UnknownSnapshot
 from raftlog.state.partition import (
     AddVolumes,

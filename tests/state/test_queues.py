@@ -22,7 +22,7 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownQueue,
 )
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 from raftlog.state import queues
 from raftlog.state.partition import Command, ExpireProducers, PartitionState, SetLogStart
 from raftlog.state.queues import DeleteQueue, OpenQueue, QueueState, SettleTasks, StageTasks

@@ -6,10 +6,10 @@ import msgspec
 import pytest
 
 from raftlog.errors import ConfigError
+from raftlog.model.schedule import Schedule
 from raftlog.record.batch import BatchHeader, stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import FrameKind
-from raftlog.record.schedule import Schedule
 from raftlog.state import schedules
 from raftlog.state.partition import PartitionState
 from raftlog.state.schedules import AnnounceOccurrence, DeleteSchedule, SetSchedule

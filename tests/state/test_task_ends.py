@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 from raftlog.state.task_ends import PERIOD_MS, PERIODS_MAX, RANGES_MAX, BeginQueuePeriod, TaskEnds
 
 NOW_MS = 10**12

@@ -7,8 +7,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from raftlog.errors import ConfigError
-from raftlog.record.time_status import PARTITIONS_MAX, RECENT_S, LateRecords, PartitionTime, TimeStatus
-from raftlog.record.worker_status import REPORT_EXPIRY_S
+from raftlog.model.time_status import PARTITIONS_MAX, RECENT_S, LateRecords, PartitionTime, TimeStatus
+from raftlog.model.worker_status import REPORT_EXPIRY_S
 
 _WORKERS_MAX: Final = 1_000
 _NAME_CHARS_MAX: Final = 300

@@ -16,8 +16,7 @@ from msgspec.structs import replace
 
 from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
 from raftlog.errors import Busy, ConfigError
-from raftlog.net.rpc_processors import ProcessorRow, ReportWorkerRequest, WorkerRow
-from raftlog.record.worker_status import (
+from raftlog.model.worker_status import (
     ENDED_STATES,
     FAILED,
     FRAME_CHARS_MAX,
@@ -33,6 +32,7 @@ from raftlog.record.worker_status import (
     RecentCount,
     WorkerReport,
 )
+from raftlog.net.rpc_processors import ProcessorRow, ReportWorkerRequest, WorkerRow
 from raftlog.util.names import validate_topic_name
 
 GROUPS_MAX: Final = 2_000

@@ -22,13 +22,13 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.task_finder import TaskFinder, batches_of
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import CorruptBatch, RaftlogError
+from raftlog.model.runs import Runs
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX, dead_letter_admin_group
 from raftlog.net.rpc import OffsetFetchRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length
 from raftlog.record.gap import offsets_between
-from raftlog.record.runs import Runs
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX, dead_letter_admin_group
 from raftlog.record.types import Record
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState

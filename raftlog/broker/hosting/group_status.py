@@ -29,6 +29,10 @@ from raftlog.broker.coordinators.worker_reports import Processor, WorkerReports
 from raftlog.broker.hosting.dead_letter_topics import CustomDeadLetterTopics, dead_letter_topic_of
 from raftlog.broker.metadata.internal_topics import partition_of
 from raftlog.errors import RaftlogError
+from raftlog.model.mirror_notes import decode_note, mirrored_topic
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX
+from raftlog.model.time_status import TimeStatus
+from raftlog.model.worker_status import ABANDONED, FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
 from raftlog.net.rpc_processors import (
     NO_QUEUE,
     GroupStatusRow,
@@ -37,10 +41,6 @@ from raftlog.net.rpc_processors import (
     ProcessorRow,
     UnreadRow,
 )
-from raftlog.record.mirror_notes import decode_note, mirrored_topic
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX
-from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import ABANDONED, FAILED, FINISHED, LOST, REPORT_EXPIRY_S, RUNNING, STOPPED
 from raftlog.state.groups import GroupsState, Offset
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from raftlog.errors import Busy, PermissionDenied
-from raftlog.record.pipeline_layout import find_namesakes, pipeline_of_stage_topic
+from raftlog.model.pipeline_layout import find_namesakes, pipeline_of_stage_topic
 from raftlog.security.acls import CLUSTER_NAME, Authorizer, Operation, Resource
 from raftlog.security.audit import Audit
 from raftlog.security.settings import SecurityConfig

@@ -25,9 +25,9 @@ from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
+from raftlog.model.mirror_notes import Note, decode_note, mirrored_topic
 from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.record.gap import offsets_between
-from raftlog.record.mirror_notes import Note, decode_note, mirrored_topic
 from raftlog.state.groups import GroupsState
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from raftlog.model.stateful import FOREVER
+from raftlog.model.worker_status import error_type_of
 from raftlog.net.rpc_processors import GroupStatusRow, ProcessorRow
-from raftlog.record.worker_status import error_type_of
 from raftlog.state.metadata import MetadataState
-from raftlog.stateful import FOREVER
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import Sample
 

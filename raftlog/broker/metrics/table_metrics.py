@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from raftlog.config import TopicConfig
+from raftlog.model.table_findings import TABLES_PREFIX, parse_findings
 from raftlog.net.rpc_processors import GroupStatusRow
-from raftlog.record.table_findings import TABLES_PREFIX, parse_findings
 from raftlog.state.groups import Key, Offset
 from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue as c

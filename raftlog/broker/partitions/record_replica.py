@@ -10,9 +10,9 @@ from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.replication.replica import Done
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, RaftlogError
-from raftlog.record.consents import ACCEPTED, KnownLoss, covers, ranges_of
+from raftlog.model.consents import ACCEPTED, KnownLoss, covers, ranges_of
+from raftlog.model.volume import Volume
 from raftlog.record.frame import COMMAND, SEGMENT_END, Buffer
-from raftlog.record.volume import Volume
 from raftlog.state.partition import Command, PartitionState, encode_command
 from raftlog.storage.read_turns import ReadTicket
 from raftlog.storage.volumes.replica_volumes import VolumeFrames

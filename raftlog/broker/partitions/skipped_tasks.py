@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from raftlog.broker.partitions.host import PartitionHost
+from raftlog.model.losses import SKIPPED
 from raftlog.net.rpc_losses import StoreLossRequest
-from raftlog.record.losses import SKIPPED
 from raftlog.state.metadata import METADATA_TOPIC_ID
 from raftlog.state.partition import PartitionState
 from raftlog.state.queues import PartitionQueues

@@ -8,11 +8,11 @@ from typing import Final
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.retention import Retention, StoredVolume
 from raftlog.errors import CorruptBatch
+from raftlog.model.volume import Volume
 from raftlog.raft.types import Entry
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, iter_frames
 from raftlog.record.record_keys import keys_of
-from raftlog.record.volume import Volume
 from raftlog.storage.segments.segment import batch_fields
 from raftlog.storage.volumes.bundles import entry_at, position_of
 

@@ -1,7 +1,7 @@
 """Broker support for tasks with caller-supplied ids.
 
 To detect duplicate ids, each such task is written as the only batch of a separate idempotent producer
-(``record/task_records.py``). The task's id is remembered for as long as the partition keeps that producer's
+(``model/task_records.py``). The task's id is remembered for as long as the partition keeps that producer's
 state. The state is kept until the task is finished, and then for at least a day, unless the partition's
 producer table is full.
 """
@@ -12,7 +12,7 @@ from collections import OrderedDict
 from itertools import islice
 from typing import Final
 
-from raftlog.record.task_records import CALLER_ID_EPOCH
+from raftlog.model.task_records import CALLER_ID_EPOCH
 from raftlog.state.partition import PartitionState
 from raftlog.state.producers import ProducerState, RecentBatch
 

@@ -14,7 +14,7 @@ from array import array
 from collections.abc import Iterable, Mapping
 from typing import Final, TypeAlias
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 KeyQueueName: TypeAlias = tuple[bytes, int]
 """Identifies a per-key queue by key and priority."""

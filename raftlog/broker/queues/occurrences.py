@@ -17,7 +17,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from cronsim import CronSim, CronSimError
 
 from raftlog.errors import ConfigError
-from raftlog.record.schedule import Schedule
+from raftlog.model.schedule import Schedule
 
 LATE_MS: Final = 60_000
 """An occurrence counts as missed if its task is not added within this time. A leader change takes far

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 
 class Priorities:

@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.config import TopicConfig
+from raftlog.model.runs import OFFSET_MAX, Runs
+from raftlog.model.volume import Volume
 from raftlog.record.gap import offsets_between
-from raftlog.record.runs import OFFSET_MAX, Runs
-from raftlog.record.volume import Volume
 from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import Segment
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final, Protocol
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 ERROR: Final = "error"
 LOST_WORKER: Final = "worker"

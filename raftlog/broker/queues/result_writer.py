@@ -27,9 +27,7 @@ from raftlog.errors import (
     UnknownProducer,
     UnknownTopic,
 )
-from raftlog.net.rpc import ProducePartition, ProduceRequest
-from raftlog.record.codec import BatchBuilder
-from raftlog.record.task_records import (
+from raftlog.model.task_records import (
     DONE,
     FAILED,
     QUEUE_HEADER,
@@ -39,6 +37,8 @@ from raftlog.record.task_records import (
     TOPIC_HEADER,
     result_key,
 )
+from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.record.codec import BatchBuilder
 from raftlog.state.image import Topic
 from raftlog.state.outbox import NO_WRITER, ResultsWritten
 from raftlog.util.names import name_with_suffix

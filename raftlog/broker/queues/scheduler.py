@@ -14,13 +14,13 @@ from typing import Any, Final, NamedTuple
 from raftlog.broker.partitions.record_replica import RecordReplica, ignore_result
 from raftlog.broker.queues import occurrences
 from raftlog.errors import Busy, ConfigError, RaftlogError, RecordTooLarge
+from raftlog.model.id_checksums import checksum_of
+from raftlog.model.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
+from raftlog.model.task_records import DUE_HEADER, ID_HEADER
 from raftlog.net.rpc_schedules import ScheduleRow
 from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, stamped, with_max_timestamp
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.frame import BATCH
-from raftlog.record.id_checksums import checksum_of
-from raftlog.record.schedule import NAME_HEADER, SCHEDULE_BYTES_MAX, TIME_HEADER, Schedule
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER
 from raftlog.state.schedules import AnnounceOccurrence, ScheduleState
 from raftlog.util.units import CORRECTION_MS
 

@@ -19,9 +19,9 @@ from raftlog.broker.queues.queue_listener import ERROR, LOST_WORKER, QueueListen
 from raftlog.broker.queues.task_table import TaskState, TaskTable
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import RaftlogError, TaskLost
+from raftlog.model.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.net.rpc import CommittedBefore
 from raftlog.net.rpc_queues import NO_WORKER
-from raftlog.record.runs import OFFSET_MAX, PackedRuns, Runs
 from raftlog.state.outbox import Result
 from raftlog.state.queues import (
     QueueState,

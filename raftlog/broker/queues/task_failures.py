@@ -10,9 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from raftlog.model.runs import Runs
+from raftlog.model.worker_status import TEXT_CHARS_MAX
 from raftlog.net.rpc_queues import TaskFailure
-from raftlog.record.runs import Runs
-from raftlog.record.worker_status import TEXT_CHARS_MAX
 
 NOTES_MAX: Final = 1_000
 """A partition keeps the notes of this many tasks, which are those that have failed first."""

@@ -10,14 +10,8 @@ from typing import Final
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.errors import CorruptBatch, DamagedData
-from raftlog.record.batch import BatchHeader
-from raftlog.record.codec import decode_batch, uncompressed
-from raftlog.record.control import is_aborted
-from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, frame_length
-from raftlog.record.gap import is_gap
-from raftlog.record.record_keys import keys_of
-from raftlog.record.runs import OFFSET_MAX, Runs
-from raftlog.record.task_records import (
+from raftlog.model.runs import OFFSET_MAX, Runs
+from raftlog.model.task_records import (
     DUE_HEADER,
     ONLY_FOR_HEADER,
     PRIORITY_HEADER,
@@ -25,6 +19,12 @@ from raftlog.record.task_records import (
     is_for_another_group,
     priority_of,
 )
+from raftlog.record.batch import BatchHeader
+from raftlog.record.codec import decode_batch, uncompressed
+from raftlog.record.control import is_aborted
+from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, frame_length
+from raftlog.record.gap import is_gap
+from raftlog.record.record_keys import keys_of
 from raftlog.state.queues import QueueState
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields, is_marker
 from raftlog.storage.volumes.replica_volumes import VolumeFrames

@@ -38,6 +38,8 @@ from raftlog.broker.queues.scheduler import Schedulers
 from raftlog.broker.queues.worker_session import Poll, Session, WorkerRights
 from raftlog.broker.replication.wire_error import read_error, wire_error
 from raftlog.errors import Busy, ConfigError, NotLeader, RaftlogError
+from raftlog.model.queue_settings import PROVISIONAL_REVISION, StoredSettings
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_queues import (
     UNSTARTED_RELEASE_MS,
     ReportTasksRequest,
@@ -49,8 +51,6 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.net.server import Reply, ServerConnection
 from raftlog.record.frame import Buffer
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
-from raftlog.record.runs import Runs
 from raftlog.state.queues import ConfigureQueue, OpenQueue
 
 logger = logging.getLogger("raftlog.broker")

@@ -19,7 +19,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import Final
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 from raftlog.util.ensure import ensure
 
 

@@ -10,7 +10,7 @@ from bisect import bisect_left, bisect_right
 from heapq import heappop, heappush
 from typing import Final
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 OUTDATED_MAX: Final = 1_000
 """The heap is rebuilt once its stale entries outnumber the live ones by more than this."""

@@ -8,11 +8,11 @@ from typing import Any, Final, Protocol
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.deliveries import Ordering
+from raftlog.model.queue_settings import StoredSettings
+from raftlog.model.runs import OFFSET_MAX, Runs
 from raftlog.net.rpc import WireError
 from raftlog.net.rpc_queues import UNSTARTED_RELEASE_MS, TakeTasksRequest
 from raftlog.net.server import Reply, ServerConnection
-from raftlog.record.queue_settings import StoredSettings
-from raftlog.record.runs import OFFSET_MAX, Runs
 
 ROOM_MAX: Final = 10_000
 """Maximum number of tasks in one response."""

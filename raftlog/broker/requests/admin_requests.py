@@ -20,6 +20,7 @@ from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.broker.requests.replies import fail_reply_on_error, respond
 from raftlog.config import TopicConfig
 from raftlog.errors import ConfigError, InvalidReplicationFactor, RaftlogError, UnknownTopic
+from raftlog.model.consents import KnownLoss
 from raftlog.net import rpc_cluster
 from raftlog.net.rpc_cluster import (
     OFFSET_END,
@@ -34,7 +35,6 @@ from raftlog.net.rpc_cluster import (
     DrainResponse,
 )
 from raftlog.net.server import Reply
-from raftlog.record.consents import KnownLoss
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (

@@ -1,4 +1,4 @@
-"""Turns a user's consents to losses into a command of the metadata (see ``record/consents.py``)."""
+"""Turns a user's consents to losses into a command of the metadata (see ``model/consents.py``)."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from typing import Final
 
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import ConfigError, RaftlogError
+from raftlog.model.consents import ACCEPTED, LASTING_S, POWER, BlockedRange, KnownLoss, skip_report
+from raftlog.model.runs import Runs
 from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
-from raftlog.record.consents import ACCEPTED, LASTING_S, POWER, BlockedRange, KnownLoss, skip_report
-from raftlog.record.runs import Runs
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import ChangeKnownLosses, Command

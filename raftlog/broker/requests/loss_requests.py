@@ -10,6 +10,8 @@ from raftlog.broker.metadata.metadata_service import MetadataService
 from raftlog.broker.requests.consents import plan_consents
 from raftlog.broker.requests.metadata_changes import propose_changes
 from raftlog.errors import ConfigError
+from raftlog.model.losses import CAUSES, SKIPPED, Loss
+from raftlog.model.worker_status import TEXT_CHARS_MAX
 from raftlog.net.network import Runtime
 from raftlog.net.rpc import Empty
 from raftlog.net.rpc_losses import (
@@ -21,8 +23,6 @@ from raftlog.net.rpc_losses import (
 )
 from raftlog.net.server import Reply
 from raftlog.raft.types import Role
-from raftlog.record.losses import CAUSES, SKIPPED, Loss
-from raftlog.record.worker_status import TEXT_CHARS_MAX
 from raftlog.state.losses import TOTAL_MAX
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import AcknowledgeLosses, Command, StoreLoss

@@ -29,6 +29,8 @@ from raftlog.broker.metadata.access import AccessControl
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, GROUPS_TOPIC
 from raftlog.broker.requests.producer_claims import ProducerClaim
 from raftlog.errors import PermissionDenied, RaftlogError, UnknownReplica
+from raftlog.model.losses import DAMAGED, OTHER_GROUPS, Loss
+from raftlog.model.worker_status import WorkerReport, error_type_of
 from raftlog.net import rpc
 from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
@@ -44,8 +46,6 @@ from raftlog.net import rpc_transactions as txn
 from raftlog.net.frames import Buffer
 from raftlog.net.handshake import encode_error
 from raftlog.net.server import Reply, ServerConnection
-from raftlog.record.losses import DAMAGED, OTHER_GROUPS, Loss
-from raftlog.record.worker_status import WorkerReport, error_type_of
 from raftlog.security.acls import ANY_NAME, CLUSTER_NAME, Operation, Resource
 from raftlog.security.users import Client, User
 from raftlog.state.metadata import MetadataState

@@ -18,9 +18,9 @@ from raftlog.broker.queues.task_queues import TaskQueues
 from raftlog.broker.replication.leader_router import LeaderRouter, is_retriable
 from raftlog.broker.requests.queue_permissions import QueueRights
 from raftlog.errors import PermissionDenied, RaftlogError
+from raftlog.model.queue_settings import PROVISIONAL_REVISION, StoredSettings
+from raftlog.model.task_records import DEAD_LETTER_SUFFIX, RESULTS_SUFFIX
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
-from raftlog.record.queue_settings import PROVISIONAL_REVISION, StoredSettings
-from raftlog.record.task_records import DEAD_LETTER_SUFFIX, RESULTS_SUFFIX
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.util.names import name_with_suffix

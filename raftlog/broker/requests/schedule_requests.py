@@ -11,6 +11,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.scheduler import Scheduler
 from raftlog.broker.requests.replies import respond, respond_with
 from raftlog.errors import ConfigError, RaftlogError
+from raftlog.model.schedule import PARTITION
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.rpc_schedules import (
     DeleteScheduleRequest,
@@ -19,7 +20,6 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.net.server import Reply
-from raftlog.record.schedule import PARTITION
 from raftlog.state.schedules import DeleteSchedule, SetSchedule
 
 

@@ -20,15 +20,15 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.recovery.loss.other_copies import accepted_ranges
 from raftlog.broker.replication.replica import Replica
+from raftlog.model.consents import BlockedRange
+from raftlog.model.replica_faults import AMNESIAC, ReplicaFault
+from raftlog.model.runs import Runs
 from raftlog.net import rpc
 from raftlog.net.rpc import BrokerRow, ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
-from raftlog.record.consents import BlockedRange
 from raftlog.record.gap import offsets_between
-from raftlog.record.replica_faults import AMNESIAC, ReplicaFault
-from raftlog.record.runs import Runs
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
 from raftlog.util.visible import redact_address

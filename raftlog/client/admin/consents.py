@@ -15,10 +15,10 @@ from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import check_timeout
 from raftlog.errors import ConfigError, DamagedData, RaftlogError
+from raftlog.model.consents import ACCEPTED, POWER, KnownLoss
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_losses import AcceptLossesRequest
 from raftlog.net.rpc_points import DescribePointsRequest
-from raftlog.record.consents import ACCEPTED, POWER, KnownLoss
-from raftlog.record.runs import Runs
 
 
 class ConsentMethods(ClusterMethods):

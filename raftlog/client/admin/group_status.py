@@ -25,10 +25,10 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
+from raftlog.model.mirror_notes import mirrored_topic
+from raftlog.model.worker_status import RUNNING, WorkerReport
 from raftlog.net.rpc import TopicRow
 from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow, UnreadRow
-from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.worker_status import RUNNING, WorkerReport
 
 
 async def status_of(cluster: ClusterClient, group: str, timeout: float) -> GroupStatusRow | None:

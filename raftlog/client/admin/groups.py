@@ -63,6 +63,8 @@ from raftlog.errors import (
     UnknownTopic,
     UnstableOffsets,
 )
+from raftlog.model.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
+from raftlog.model.table_findings import TABLES_PREFIX, TABLES_RESET
 from raftlog.net.rpc import (
     LEAVE_EPOCH,
     NO_MEMBER,
@@ -83,8 +85,6 @@ from raftlog.net.rpc import (
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.gap import offsets_between
-from raftlog.record.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
-from raftlog.record.table_findings import TABLES_PREFIX, TABLES_RESET
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 from raftlog.util.names import validate_topic_name

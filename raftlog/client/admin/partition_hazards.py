@@ -18,11 +18,11 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, PermissionDenied, UnknownGroup, UnknownTopic
+from raftlog.model.pipeline_layout import group_of_state
+from raftlog.model.state_records import NO_STATE
+from raftlog.model.table_findings import has_upserts
+from raftlog.model.task_records import RESULTS_SUFFIX
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
-from raftlog.record.pipeline_layout import group_of_state
-from raftlog.record.state_records import NO_STATE
-from raftlog.record.table_findings import has_upserts
-from raftlog.record.task_records import RESULTS_SUFFIX
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 

@@ -8,9 +8,9 @@ from typing import Final
 
 from raftlog.client.admin.display import Description
 from raftlog.client.cluster.leaderless import lost_power
+from raftlog.model.consents import covers
+from raftlog.model.runs import Runs
 from raftlog.net.rpc import ReplicaRow, TopicRow
-from raftlog.record.consents import covers
-from raftlog.record.runs import Runs
 
 UNREADABLE: Final = "unreadable"
 UNPROVEN: Final = "unproven"

@@ -12,6 +12,7 @@ from typing import Final, Literal, TypeAlias
 
 import msgspec
 
+from raftlog.model.replica_faults import WAITS_FOR_LEADER
 from raftlog.net.rpc import (
     PROBING,
     READING,
@@ -23,7 +24,6 @@ from raftlog.net.rpc import (
     ReplicaRow,
 )
 from raftlog.record.gap import offsets_between
-from raftlog.record.replica_faults import WAITS_FOR_LEADER
 from raftlog.util.units import format_rounded_duration, format_rounded_size
 
 ReplicaState: TypeAlias = Literal[

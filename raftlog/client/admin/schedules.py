@@ -24,6 +24,7 @@ from raftlog.errors import (
     InvalidTopic,
     UnknownTopic,
 )
+from raftlog.model.schedule import PARTITION, Schedule
 from raftlog.net.rpc_schedules import (
     DeleteScheduleRequest,
     DescribeSchedulesRequest,
@@ -31,7 +32,6 @@ from raftlog.net.rpc_schedules import (
     SetScheduleRequest,
 )
 from raftlog.record.encoding import encode_value
-from raftlog.record.schedule import PARTITION, Schedule
 from raftlog.record.types import GivenHeaders, Headers
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span, number_in

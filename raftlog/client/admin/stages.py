@@ -9,9 +9,9 @@ import msgspec
 
 from raftlog.client.admin.descriptions import GroupDescription
 from raftlog.errors import ConfigError
-from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.pipeline_layout import internal_topic_of, pipeline_of, pipeline_of_stage, stage_of
-from raftlog.record.worker_status import FAILED, FINISHED, LOST, STOPPED, STUCK, WAITING, Frames
+from raftlog.model.mirror_notes import mirrored_topic
+from raftlog.model.pipeline_layout import internal_topic_of, pipeline_of, pipeline_of_stage, stage_of
+from raftlog.model.worker_status import FAILED, FINISHED, LOST, STOPPED, STUCK, WAITING, Frames
 from raftlog.util.commands import shell_command
 
 _TROUBLE: Final = (FAILED, LOST, STUCK, WAITING)

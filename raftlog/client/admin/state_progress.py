@@ -11,11 +11,11 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import PermissionDenied
+from raftlog.model.pipeline_layout import state_topic_of
+from raftlog.model.state_records import PROGRESS_KEY
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
-from raftlog.record.pipeline_layout import state_topic_of
-from raftlog.record.state_records import PROGRESS_KEY
 
 _TAIL_OFFSETS: Final = 64
 """How many of a partition's last offsets are searched first for a progress record."""

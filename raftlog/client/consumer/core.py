@@ -44,10 +44,10 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
+from raftlog.model.losses import recovery_advice
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.codec import decode_batch
 from raftlog.record.lazy_records import LazyRecords, join_batches
-from raftlog.record.losses import recovery_advice
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.clock import monotonic
 from raftlog.util.names import validate_topic_name

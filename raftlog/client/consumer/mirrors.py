@@ -1,6 +1,6 @@
 """Fetches a mirror's *notes*, which record how far each partition has been copied from Kafka.
 
-``raftlog.record.mirror_notes`` defines their format.
+``raftlog.model.mirror_notes`` defines their format.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
+from raftlog.model.mirror_notes import Note, decode_note, mirror_group, position_after
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
@@ -30,7 +31,6 @@ from raftlog.net.rpc import (
     DescribeGroupsRequest,
 )
 from raftlog.record.batch import iter_batches
-from raftlog.record.mirror_notes import Note, decode_note, mirror_group, position_after
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.errors import OffsetOutOfRange
-from raftlog.record.losses import recovery_advice
+from raftlog.model.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 

@@ -39,7 +39,7 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
-from raftlog.record.mirror_notes import mirror_group
+from raftlog.model.mirror_notes import mirror_group
 from raftlog.record.types import BatchRange, RecordMetadata, TopicPartition
 from raftlog.util.commands import shell_command
 

@@ -15,9 +15,9 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.producer.coordinator_session import CoordinatorSession
 from raftlog.client.producer.enlistments import Enlistments
 from raftlog.errors import TaskLost, UnknownTopic
+from raftlog.model.runs import PackedRuns
 from raftlog.net.rpc import GroupOffset, StageOffsetsRequest
 from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest
-from raftlog.record.runs import PackedRuns
 from raftlog.record.types import TopicPartition
 
 Positions: TypeAlias = Mapping[TopicPartition, tuple[int, int]]

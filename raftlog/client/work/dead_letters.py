@@ -22,9 +22,9 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord, RaftlogError, RecordTooLarge
+from raftlog.model.mirror_notes import MIRROR_HEADER
+from raftlog.model.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.mirror_notes import MIRROR_HEADER
-from raftlog.record.task_records import DEAD_LETTER_SUFFIX, DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER
 from raftlog.record.types import Headers, Record
 from raftlog.util.names import name_with_suffix
 from raftlog.util.visible import redact_secrets, start_of_error

@@ -40,7 +40,7 @@ from raftlog.client.work.protocol import (
     LoopState,
     ProgramReport,
 )
-from raftlog.record.worker_status import TEXT_CHARS_MAX
+from raftlog.model.worker_status import TEXT_CHARS_MAX
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")

@@ -22,7 +22,7 @@ from raftlog.client.work.dead_letters import (
     original_record,
 )
 from raftlog.client.work.work import Output
-from raftlog.record.pipeline_layout import pipeline_of_stage
+from raftlog.model.pipeline_layout import pipeline_of_stage
 from raftlog.record.types import Record
 from raftlog.util.names import name_with_suffix
 

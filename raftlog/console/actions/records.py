@@ -26,8 +26,8 @@ from raftlog.console.record_rows import find_rows, record_at
 from raftlog.errors import ConfigError, OffsetOutOfRange
 from raftlog.record.batch import BATCH_HEADER_BYTES
 from raftlog.record.codec import check_timestamp
-from raftlog.record.search import Filter, encode_pattern
 from raftlog.util.names import validate_topic_name
+from raftlog.util.record_search import Filter, encode_pattern
 
 if TYPE_CHECKING:
     from raftlog.api.extension import PartitionView, TopicView

@@ -15,7 +15,7 @@ from raftlog.config import TopicConfig
 from raftlog.console.actions.action import Action, Confirmation, Plan
 from raftlog.console.listing import parse_number
 from raftlog.errors import ConfigError, RaftlogError
-from raftlog.record.retention_changes import deleting_settings
+from raftlog.model.retention_changes import deleting_settings
 from raftlog.util.commands import Option
 from raftlog.util.units import format_setting
 

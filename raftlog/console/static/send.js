@@ -9,7 +9,7 @@ const NOT_IN_A_LINE = /[^ -~\u00a0-\uffff]/;
 const NOT_IN_A_TEXT = /[^\t\n -~\u00a0-\uffff]/;
 
 /**
- * Returns the input text that denotes exactly these bytes (see raftlog/record/search.py). It uses the "hex:" form
+ * Returns the input text that denotes exactly these bytes (see raftlog/util/record_search.py). It uses the "hex:" form
  * if the data has characters that an input field cannot hold.
  */
 export const patternOf = (data, unfit = NOT_IN_A_LINE) =>

@@ -56,7 +56,7 @@ from raftlog.data.tables.restores import RestoreCheck
 from raftlog.data.unfit import dead_letter_rewound_records
 from raftlog.data.write_result import WriteResult
 from raftlog.errors import ConfigError, OffsetOutOfRange, RaftlogError, StaleOffsets
-from raftlog.record.losses import recovery_advice
+from raftlog.model.losses import recovery_advice
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 

@@ -17,6 +17,8 @@ from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, call_guarded
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import DeserializationError, InvalidRecord, RecordTooLarge, SerializationError
+from raftlog.model.mirror_notes import MIRROR_HEADER
+from raftlog.model.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, TOKEN_HEADER
 from raftlog.processing.calling.output_check import (
     FailedResult,
     InvalidReturnValue,
@@ -29,8 +31,6 @@ from raftlog.processing.private_copies import FreshValues, fixed_bytes
 from raftlog.processing.stored_state.layout import WATERMARK_HEADER
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.encoding import encode_key, encode_result, encode_value, has_fields, is_data_frame
-from raftlog.record.mirror_notes import MIRROR_HEADER
-from raftlog.record.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, TOKEN_HEADER
 from raftlog.record.types import Record
 from raftlog.util import json_values
 

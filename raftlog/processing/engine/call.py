@@ -14,6 +14,8 @@ import msgspec
 from raftlog.client.work.dead_letters import TIMER_HEADER
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidField, InvalidRecord
+from raftlog.model.stateful import FOREVER, NEVER
+from raftlog.model.time_field import TimeField
 from raftlog.processing.calling.output import Converter
 from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.calling.regroup_functions import where_of
@@ -22,9 +24,7 @@ from raftlog.processing.engine.function import operator_for
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
 from raftlog.processing.event_time.partition import RETRIED_SLOT, PartitionState, TimerRecord
 from raftlog.processing.stored_state.layout import MAIN, address_of, split_address
-from raftlog.record.time_field import TimeField
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 log = logging.getLogger("raftlog.client")

@@ -16,11 +16,11 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, InvalidField
+from raftlog.model.time_field import TimeField, are_milliseconds
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stored_state.layout import WATERMARK_HEADER
 from raftlog.record.fields import PARSE_ERRORS, Field, FieldReader
 from raftlog.record.lazy_records import Piece, Raw
-from raftlog.record.time_field import TimeField, are_milliseconds
 from raftlog.record.types import Record
 from raftlog.util.lazy_numpy import np
 

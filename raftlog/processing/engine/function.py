@@ -7,6 +7,8 @@ from operator import index
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.client.work.work import Work
+from raftlog.model.state_records import NO_STATE as NO_STATE
+from raftlog.model.stateful import FOREVER, NEVER, KeyState, State
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.copying import copy_run
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
@@ -14,9 +16,7 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.layout import KEY_PREFIX, MAIN
 from raftlog.record.fields import Field
-from raftlog.record.state_records import NO_STATE as NO_STATE
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER, KeyState, State
 
 if TYPE_CHECKING:
     from raftlog.processing.engine.step import Step

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidRecord, RecordTooLarge
+from raftlog.model.stateful import NEVER, KeyState, State
 from raftlog.processing.engine.columns import ColumnParser, Columns
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
@@ -23,7 +24,6 @@ from raftlog.processing.stored_state.layout import (
 )
 from raftlog.record.fields import Field
 from raftlog.record.types import Record
-from raftlog.stateful import NEVER, KeyState, State
 
 if TYPE_CHECKING:
     from raftlog.processing.engine.step import Step

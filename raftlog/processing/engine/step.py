@@ -23,6 +23,8 @@ from raftlog.client.work.dead_letters import JOIN_TIME_HEADER, TIMER_HEADER
 from raftlog.client.work.runner import Convert, Raised, unconverted
 from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord
+from raftlog.model.pipeline_layout import late_topic_of
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.engine.call import StateCall
 from raftlog.processing.engine.columns import Columns, Run
@@ -34,9 +36,7 @@ from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item, call_id
 from raftlog.processing.stored_state.layout import KEY_PREFIX, block_header_in, forwarded_in, is_watermark
-from raftlog.record.pipeline_layout import late_topic_of
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER
 
 RUN_RECORDS_MIN: Final = 8
 """Fewer waiting records than this are cheaper to process one at a time than as a run."""

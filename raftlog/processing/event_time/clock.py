@@ -20,10 +20,10 @@ from typing import Any, Final
 
 from msgspec import UNSET
 
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.event_time.idleness import BUFFERED_MS_MAX, Lookup
 from raftlog.processing.event_time.replay import SAMPLE_MAX, Replay
 from raftlog.processing.stored_state.layout import Forwarded, InputProgress
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.lazy_numpy import np
 
 JUMP_MS: Final = 60_000

@@ -11,11 +11,11 @@ from collections.abc import Collection, Mapping
 from typing import Final
 
 from raftlog.client.work.work import Work
+from raftlog.model.stateful import FOREVER
 from raftlog.processing.event_time.clock import highest
 from raftlog.processing.event_time.idleness import SilenceBound
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.stored_state.layout import Forwarded, Summary
-from raftlog.stateful import FOREVER
 
 FORWARD_S: Final = 1.0
 """The interval at which a worker sends watermarks to the next stage. Urgent changes, such as the end of

@@ -28,8 +28,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.event_time.window_bounds import bounds_at
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")

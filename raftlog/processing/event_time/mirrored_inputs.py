@@ -17,9 +17,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.mirrors import fetch_notes
 from raftlog.errors import PermissionDenied
+from raftlog.model.mirror_notes import Note, mirror_group, position_after
 from raftlog.processing.event_time.idleness import Lookup, Observation
 from raftlog.processing.event_time.inputs import Input
-from raftlog.record.mirror_notes import Note, mirror_group, position_after
 from raftlog.record.types import Record, TopicPartition
 
 log = logging.getLogger("raftlog.client")

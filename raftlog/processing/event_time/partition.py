@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from raftlog.client.work.dead_letters import TIMER_OFFSET
 from raftlog.client.work.work import Work
+from raftlog.model.stateful import FOREVER, NEVER
+from raftlog.model.time_status import LateRecords
 from raftlog.processing.event_time.clock import InputClock, combined, highest
 from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBound
 from raftlog.processing.event_time.inputs import Input
@@ -19,9 +21,7 @@ from raftlog.processing.stored_state.layout import (
     Progress,
 )
 from raftlog.processing.stored_state.store import Store
-from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.units import CORRECTION_MS
 
 RETRIED_SLOT: Final = b"retried"

@@ -24,9 +24,9 @@ from raftlog.client.work.failure_streak import (
 from raftlog.client.work.retry_later import retry_after_s
 from raftlog.client.work.runner import retry_signal
 from raftlog.client.work.work import Work
+from raftlog.model.worker_status import Frames
 from raftlog.processing.item import CallId, Item, call_id
 from raftlog.record.types import Record
-from raftlog.record.worker_status import Frames
 from raftlog.util.backoff import backoff_s
 
 _REMEMBERED_CALLS_MAX: Final = 20_000

@@ -15,10 +15,10 @@ from raftlog.client.work.failure_ledger import FailureLedger
 from raftlog.client.work.failure_rule import FailureRule, kind_of
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import InvalidField, InvalidRecord, ProcessingFailed
+from raftlog.model.worker_status import FRAMES_MAX, Frames, RecentCount, WorkerReport
 from raftlog.processing.failures.failure_policy import FailingCall
 from raftlog.processing.item import Item, call_id, place_of, stored_record
 from raftlog.record.types import Record
-from raftlog.record.worker_status import FRAMES_MAX, Frames, RecentCount, WorkerReport
 from raftlog.util.visible import redact_secrets
 
 log = logging.getLogger("raftlog.client")

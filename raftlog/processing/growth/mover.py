@@ -20,6 +20,9 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMismatch, TransactionAborted
+from raftlog.model.pipeline_layout import stage_of
+from raftlog.model.state_records import NO_STATE
+from raftlog.model.stateful import NEVER
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest
 from raftlog.processing.engine.function import FUNCTION
@@ -42,11 +45,8 @@ from raftlog.processing.stored_state.layout import (
     split_address,
 )
 from raftlog.record.partitioner import DefaultPartitioner
-from raftlog.record.pipeline_layout import stage_of
-from raftlog.record.state_records import NO_STATE
 from raftlog.record.timed_rows import TimedRows
 from raftlog.record.types import Headers, Record, TopicPartition
-from raftlog.stateful import NEVER
 
 RECORDS_MAX: Final = 20_000
 """The most entries, or waiting records, that one transaction moves."""

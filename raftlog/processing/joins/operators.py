@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raftlog.errors import ConfigError
+from raftlog.model.stateful import NEVER
 from raftlog.processing.calling.caller import check_signature, is_async
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope, entry_too_large
 from raftlog.processing.engine.step import Step
@@ -35,7 +36,6 @@ from raftlog.processing.stored_state.layout import (
 )
 from raftlog.processing.stored_state.store import Store
 from raftlog.record.types import Headers, Record
-from raftlog.stateful import NEVER
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raftlog.client.work.runner import Raised, unconverted
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.calling.output_check import encoded
 from raftlog.processing.engine.operator import age
 from raftlog.processing.engine.step import Step
@@ -17,7 +18,6 @@ from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.joins.chunks import LEFT, OVERHEAD_BYTES, whole
 from raftlog.record.encoding import encode_value
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER
 
 if TYPE_CHECKING:
     from raftlog.processing.joins.operators import Join

@@ -6,7 +6,7 @@ requests to Kafka, through the interface in ``kafka_client``, which ``librdkafka
 creates, searches and writes raftlog's topic, and ``arguments`` validates the call.
 
 A mirror stores each partition's progress as a *progress note* in the metadata of its committed offset. The
-notes are defined in ``raftlog.record.mirror_notes``. Windows and joins use them in
+notes are defined in ``raftlog.model.mirror_notes``. Windows and joins use them in
 ``raftlog.processing.event_time.mirrored_inputs``.
 
 These rules make the copy exact:

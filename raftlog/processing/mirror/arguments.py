@@ -10,9 +10,9 @@ from raftlog.client.consumer.offsets import check_count, stops_at_end, to_ms
 from raftlog.client.work.work import Work
 from raftlog.config import ProcessConfig
 from raftlog.errors import ConfigError
+from raftlog.model.mirror_notes import mirror_group
 from raftlog.processing.mirror.client_settings import KafkaSettings, check_settings
 from raftlog.processing.mirror.kafka_client import KafkaClient, Start
-from raftlog.record.mirror_notes import mirror_group
 from raftlog.util.extras import importing
 from raftlog.util.names import validate_topic_name
 

@@ -22,13 +22,7 @@ from raftlog.client.producer.headers import size_of
 from raftlog.client.producer.routes import EncodedBatch, Route
 from raftlog.client.work.dead_letters import exists
 from raftlog.errors import ConfigError, InvalidRecord, PermissionDenied, RaftlogError, RecordTooLarge
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
-from raftlog.processing.mirror.arguments import Mirror
-from raftlog.processing.mirror.kafka_client import KafkaClient, KafkaRecord
-from raftlog.record.batch import BatchHeader, Compression
-from raftlog.record.codec import BatchBuilder, decode_batch
-from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
-from raftlog.record.mirror_notes import (
+from raftlog.model.mirror_notes import (
     MIRROR_HEADER,
     KafkaPosition,
     Note,
@@ -36,6 +30,12 @@ from raftlog.record.mirror_notes import (
     mirror_group,
     position_after,
 )
+from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.processing.mirror.arguments import Mirror
+from raftlog.processing.mirror.kafka_client import KafkaClient, KafkaRecord
+from raftlog.record.batch import BatchHeader, Compression
+from raftlog.record.codec import BatchBuilder, decode_batch
+from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 from raftlog.util.commands import shell_command
 
 _SETTINGS_BY_POLICY: Final = {

@@ -14,11 +14,11 @@ from msgspec.structs import replace
 
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import ConnectionLost, RaftlogError, StateMismatch
+from raftlog.model.mirror_notes import MIRROR_HEADER, KafkaPosition, Note, mirror_group
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.destination import StoredProgress
 from raftlog.processing.mirror.kafka_client import Cursor, Fetched, InvalidOffset, KafkaTopic
 from raftlog.record.gap import offsets_between
-from raftlog.record.mirror_notes import MIRROR_HEADER, KafkaPosition, Note, mirror_group
 
 log = logging.getLogger("raftlog.client")
 

@@ -33,6 +33,8 @@ from raftlog.errors import (
     TransactionAborted,
     UnknownTopic,
 )
+from raftlog.model.losses import SKIPPED
+from raftlog.model.mirror_notes import Note
 from raftlog.net.network import ignore_exception
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.idleness import quiet_interval_ms
@@ -43,8 +45,6 @@ from raftlog.processing.mirror.feed import Feed
 from raftlog.processing.mirror.kafka_client import Fetched
 from raftlog.processing.mirror.partition import CHECK_MS, MirroredPartition, require_accepted_topic
 from raftlog.processing.source_protocol import RejectedOutput
-from raftlog.record.losses import SKIPPED
-from raftlog.record.mirror_notes import Note
 from raftlog.record.types import Record, TopicPartition
 
 log = logging.getLogger("raftlog.client")

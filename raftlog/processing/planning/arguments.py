@@ -15,13 +15,13 @@ from raftlog.client.work.failure_streak import EXHAUSTED_FAILURES_MAX
 from raftlog.client.work.work import Work
 from raftlog.config import ConsumerConfig, ProcessConfig
 from raftlog.errors import ConfigError, WorkerDied
+from raftlog.model.pipeline_layout import pipeline_of_stage
 from raftlog.processing.calling.caller import check_signature, is_async, is_callable_class
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.joins.operators import Join
 from raftlog.processing.windows.named_windows import BATCH_RECORDS, NamedWindows
 from raftlog.processing.windows.window_operators import FixedWindows, Window
-from raftlog.record.pipeline_layout import pipeline_of_stage
 from raftlog.util.names import validate_topic_name
 
 log = logging.getLogger("raftlog.client")

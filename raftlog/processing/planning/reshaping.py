@@ -47,6 +47,14 @@ from raftlog.errors import (
     UnknownQueue,
     UnknownTopic,
 )
+from raftlog.model.pipeline_layout import (
+    PipelineLayout,
+    internal_topic_of,
+    pipeline_of,
+    stage_of,
+    state_topic_of,
+)
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.net.rpc import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
@@ -75,14 +83,6 @@ from raftlog.processing.stateful_stage.topic import (
     stored_progress,
 )
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
-from raftlog.record.pipeline_layout import (
-    PipelineLayout,
-    internal_topic_of,
-    pipeline_of,
-    stage_of,
-    state_topic_of,
-)
-from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 

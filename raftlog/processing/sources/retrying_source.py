@@ -23,6 +23,7 @@ from raftlog.client.work.retries import retried_record
 from raftlog.client.work.work import Work
 from raftlog.config import QueueConfig
 from raftlog.errors import RaftlogError, TransactionAborted, UnknownTopic
+from raftlog.model.runs import Runs
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.source_protocol import POLL_S, RejectedOutput, Source
@@ -33,7 +34,6 @@ from raftlog.queues.browsing import QueuePartition
 from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import CHUNK_MAX, TaskReceiver
 from raftlog.queues.task import Task, detached_task
-from raftlog.record.runs import Runs
 from raftlog.record.types import Record
 
 _TASK_RETRIES_MAX: Final = 1000

@@ -15,8 +15,8 @@ from raftlog.client.consumer.missing_records import PROCESSOR_SETTING
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.work.work import Work
 from raftlog.errors import OffsetOutOfRange, RaftlogError
+from raftlog.model.losses import Loss, recovery_advice
 from raftlog.net.rpc_losses import FindSkippedRequest
-from raftlog.record.losses import Loss, recovery_advice
 from raftlog.util.commands import shell_command
 
 LOOKUP_INTERVAL_S: Final = 10.0

@@ -25,6 +25,7 @@ from raftlog.client.work.dead_letters import TIMER_HEADER, TIMER_OFFSET
 from raftlog.client.work.retries import WINDOW_KEY_HEADER, retried_record, timer_kind_of
 from raftlog.client.work.work import Work
 from raftlog.errors import UnknownTopic
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_queues import NO_WORKER
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.partition import RETRIED_SLOT, TimerRecord
@@ -35,7 +36,6 @@ from raftlog.processing.sources.retry_topics import RetryTopics, still_in_source
 from raftlog.processing.stateful_stage.source import StateSource
 from raftlog.queues.browsing import QueuePartition
 from raftlog.record.partitioner import DefaultPartitioner
-from raftlog.record.runs import Runs
 from raftlog.record.types import Record, TopicPartition
 
 

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError, StateMismatch
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.processing.stored_state.layout import BlockHeader, Forwarded, forwarded_in
-from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.commands import shell_command
 

@@ -21,13 +21,13 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.work.work import Work
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.processing.engine.call import AHEAD_MS
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.topic import read_batches, stored_progress
 from raftlog.processing.stored_state.layout import BLOCKS_FORMAT, Progress, is_watermark
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import FOREVER, NEVER
 
 _CHECK_S: Final = 5.0
 """How often a worker that may not make blocks checks whether the window's stage has stored its definition."""

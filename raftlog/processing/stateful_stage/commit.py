@@ -11,10 +11,10 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.group_membership import OwnedPositions
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM
 from raftlog.client.producer.aio_producer import Producer
+from raftlog.model.time_status import LateRecords
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState, Promise
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, WATERMARK_HEADER, Forwarded
-from raftlog.record.time_status import LateRecords
 from raftlog.record.types import TopicPartition
 
 

@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from raftlog.client.work.work import Work
 from raftlog.errors import ConfigError
+from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.partitioner import murmur2
-from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record
 
 log = logging.getLogger("raftlog.client")

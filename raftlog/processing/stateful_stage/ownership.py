@@ -19,6 +19,7 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.work.work import Work
 from raftlog.config import ConsumerConfig
 from raftlog.errors import RaftlogError
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.idleness import Lookup, Observation, lookup_interval_ms
@@ -33,7 +34,6 @@ from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state.layout import is_watermark
 from raftlog.record.lazy_records import LazyRecords
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 

@@ -30,12 +30,12 @@ from typing import Final
 
 from raftlog.client.work.work import Work
 from raftlog.errors import RaftlogError
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.event_time.clock import combined
 from raftlog.processing.event_time.forwarding import may_rest
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.topic import StateTopic
-from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 

@@ -10,12 +10,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftlog.client.work.work import Work
-from raftlog.processing.engine.operator import Operator
-from raftlog.processing.event_time.inputs import Input
-from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.item import Item, place_of
-from raftlog.processing.stored_state.layout import timer_of
-from raftlog.record.time_status import (
+from raftlog.model.stateful import FOREVER, NEVER
+from raftlog.model.time_status import (
     PARTITIONS_MAX,
     RECENT_S,
     LateRecords,
@@ -23,8 +19,12 @@ from raftlog.record.time_status import (
     TimeStatus,
     explain_lateness,
 )
+from raftlog.processing.engine.operator import Operator
+from raftlog.processing.event_time.inputs import Input
+from raftlog.processing.event_time.partition import PartitionState
+from raftlog.processing.item import Item, place_of
+from raftlog.processing.stored_state.layout import timer_of
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER
 
 log = logging.getLogger("raftlog.client")
 

@@ -20,6 +20,8 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RaftlogError, StateMismatch, TransactionAborted
+from raftlog.model.stateful import FOREVER
+from raftlog.model.time_status import LateRecords
 from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue, UncheckedOutputs
@@ -43,9 +45,7 @@ from raftlog.processing.stateful_stage.report import TimeReport
 from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state.layout import Forwarded, block_header_in, is_watermark
 from raftlog.processing.transaction_budget import BULK_SCALE, SHORT_PACE_MS, TransactionBudget
-from raftlog.record.time_status import LateRecords
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import FOREVER
 
 PAUSED_STEP_S: Final = 0.25
 """A step that waits for a failed call or for the rate limit is committed once it is this old."""

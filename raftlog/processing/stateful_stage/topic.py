@@ -28,6 +28,9 @@ from raftlog.client.work.retries import is_listed
 from raftlog.client.work.work import Work
 from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, StateMismatch
+from raftlog.model.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
+from raftlog.model.state_records import REPLAY_EFFECTS
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED, GroupOffset
 from raftlog.processing.engine.function import FUNCTION, NO_STATE
 from raftlog.processing.engine.operator import Operator
@@ -45,10 +48,7 @@ from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.processing.stored_state.store import Store
 from raftlog.processing.windows.named_windows import window_in
 from raftlog.record.batch import BATCH_BYTES_LIMIT
-from raftlog.record.pipeline_layout import late_topic_of, pipeline_of, state_topic_of
-from raftlog.record.state_records import REPLAY_EFFECTS
 from raftlog.record.types import Record, TopicPartition
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")

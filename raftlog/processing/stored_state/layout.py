@@ -13,11 +13,11 @@ from typing import Annotated, Final, TypeVar
 
 import msgspec
 
-from raftlog.record.pipeline_layout import pipeline_of
-from raftlog.record.state_records import PROGRESS_KEY as PROGRESS_KEY
-from raftlog.record.time_status import LateRecords
+from raftlog.model.pipeline_layout import pipeline_of
+from raftlog.model.state_records import PROGRESS_KEY as PROGRESS_KEY
+from raftlog.model.stateful import FOREVER, NEVER
+from raftlog.model.time_status import LateRecords
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER, NEVER
 
 _Value = TypeVar("_Value")
 

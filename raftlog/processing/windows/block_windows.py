@@ -15,6 +15,7 @@ import msgspec
 from raftlog import serde as serdes
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output
+from raftlog.model.stateful import FOREVER
 from raftlog.processing.aggregates.aggregate_set import AggregateSet
 from raftlog.processing.aggregates.aggregates import Column
 from raftlog.processing.aggregates.blocks import Block, Pick, decode_block, joined, picker
@@ -33,7 +34,6 @@ from raftlog.processing.windows.pane_store import PaneStore
 from raftlog.processing.windows.window_operators import Early, FixedWindows, Rekey
 from raftlog.record.fields import name_of
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
 from raftlog.util.lazy_numpy import np
 
 

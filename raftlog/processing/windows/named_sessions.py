@@ -16,6 +16,7 @@ from typing import Any, Final
 from raftlog import serde as serdes
 from raftlog.client.work.runner import Raised
 from raftlog.client.work.work import Output
+from raftlog.model.stateful import FOREVER
 from raftlog.processing.aggregates.aggregate_set import AggregateSet
 from raftlog.processing.aggregates.aggregates import Column
 from raftlog.processing.aggregates.blocks import Block
@@ -31,7 +32,6 @@ from raftlog.processing.windows.named_windows import EARLY_TEMPLATE, NamedWindow
 from raftlog.processing.windows.session_entries import SLOT_BYTES, put_session, sessions_from, take_session
 from raftlog.processing.windows.window_operators import Early, Rekey, SessionWindows
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
 
 _END: Final = attrgetter("end")
 

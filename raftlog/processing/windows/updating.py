@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from raftlog.model.stateful import FOREVER
 from raftlog.processing.engine.operator import entry_too_large
 from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState
@@ -18,7 +19,6 @@ from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.layout import KEY_PREFIX, SLOT_PREFIX, is_watermark
 from raftlog.processing.windows.closing import keep_early_results
 from raftlog.record.types import Record
-from raftlog.stateful import FOREVER
 
 if TYPE_CHECKING:
     from raftlog.processing.windows.window_operators import FixedWindows

@@ -22,12 +22,12 @@ from raftlog.client.work.protocol import LoopId
 from raftlog.client.work.topic_lookup import look_up_topics
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RaftlogError
+from raftlog.model.mirror_notes import mirrored_topic
 from raftlog.processing.failures.failure_policy import FailureHistory, FailurePolicy
 from raftlog.processing.planning.reshaping import preview_pipeline
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.meter import Meter
 from raftlog.processing.workers.outcome import outcome
-from raftlog.record.mirror_notes import mirrored_topic
 
 log = logging.getLogger("raftlog.client")
 

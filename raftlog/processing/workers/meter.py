@@ -18,9 +18,9 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, Offset, OffsetFind
 from raftlog.client.work.retries import find_retry_topic
 from raftlog.client.work.work import ProcessStats, Stage, Work
 from raftlog.errors import RaftlogError, UnknownQueue, UnknownTopic
+from raftlog.model.mirror_notes import mirrored_topic
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
-from raftlog.record.mirror_notes import mirrored_topic
 
 log = logging.getLogger("raftlog.client")
 

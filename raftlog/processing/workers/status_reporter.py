@@ -23,13 +23,8 @@ from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.client.work.failure_streak import NeedsNewProcess
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import PermissionDenied, ProcessingFailed, RaftlogError
-from raftlog.net.rpc_processors import ReportWorkerRequest
-from raftlog.processing.calling.call_watch import CallTotals
-from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
-from raftlog.processing.engine.operator import Operator
-from raftlog.processing.failures.failure_report import reason_of
-from raftlog.record.time_status import TimeStatus
-from raftlog.record.worker_status import (
+from raftlog.model.time_status import TimeStatus
+from raftlog.model.worker_status import (
     FAILED,
     FINISHED,
     FRAME_CHARS_MAX,
@@ -41,6 +36,11 @@ from raftlog.record.worker_status import (
     ProcessorSetup,
     WorkerReport,
 )
+from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.processing.calling.call_watch import CallTotals
+from raftlog.processing.calling.regroup_functions import CopyRecord, Filtered
+from raftlog.processing.engine.operator import Operator
+from raftlog.processing.failures.failure_report import reason_of
 from raftlog.util.units import format_quantity
 
 log = logging.getLogger("raftlog.client")

@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from raftlog.errors import DamagedData, ForeignDataDir
+from raftlog.model.volume import Volume
 from raftlog.raft.types import ConfState, Entry, HardState
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.journal.confirmed import Confirmed

@@ -21,8 +21,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 import msgspec
 
 from raftlog.errors import DamagedData, StorageFailed
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.journal.replay import ReferencedFrames, UnrecoveredReplica

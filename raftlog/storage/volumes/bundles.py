@@ -28,8 +28,8 @@ from typing import Final
 import msgspec
 
 from raftlog.errors import DamagedData
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 
 _MAGIC: Final = b"RLOGBNDL"

@@ -13,6 +13,7 @@ from typing import Final
 import msgspec
 
 from raftlog.errors import CorruptFrame, DamagedData
+from raftlog.model.volume import Volume
 from raftlog.record.frame import (
     BATCH,
     FRAME_BYTES_MAX,
@@ -21,7 +22,6 @@ from raftlog.record.frame import (
     frame_length,
     parse_frame,
 )
-from raftlog.record.volume import Volume
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.index import read_index
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
+from raftlog.model.volume import Volume
 from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.segments.segment import batch_fields
 from raftlog.storage.volumes.volume_file import HEADER_BYTES, Trailer, VolumeIndex
 

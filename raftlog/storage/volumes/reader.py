@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from raftlog.errors import ArchiveUnavailable, DamagedData
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer, frame_length
-from raftlog.record.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, ReadableFile
 from raftlog.storage.segments.segment import batch_base_offset, batch_fields

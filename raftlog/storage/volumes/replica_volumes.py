@@ -20,9 +20,9 @@ from hashlib import sha256
 from typing import Final
 
 from raftlog.errors import DamagedData
+from raftlog.model.runs import Runs
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.runs import Runs
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.missing import OnUnreadable

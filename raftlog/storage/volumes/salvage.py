@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import msgspec
 
 from raftlog.errors import CorruptBatch
+from raftlog.model.volume import Volume
 from raftlog.record.batch import BatchHeader
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, FrameHeader, encode_frame
 from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec, StorageConfig
 from raftlog.storage.disk import PART_BYTES, Disk
 from raftlog.storage.segments.missing import OnUnreadable

@@ -7,8 +7,8 @@ from hashlib import sha256
 from typing import Final
 
 from raftlog.errors import DamagedData
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.disk import PART_BYTES, Disk, DiskFile, Write
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, UNFINISHED, volume_path
 from raftlog.util.ensure import ensure

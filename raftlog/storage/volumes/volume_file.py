@@ -5,7 +5,7 @@
     | header | frames … | index | trailer |
 
 Each index item covers a *granule*, a run of consecutive frames (encoded log entries), and contains their
-checksum. The trailer contains the checksum of the index, and :class:`~raftlog.record.volume.Volume` contains
+checksum. The trailer contains the checksum of the index, and :class:`~raftlog.model.volume.Volume` contains
 that of the trailer. Any part can therefore be verified without reading the rest, which also detects data that
 the disk wrote to the wrong place.
 
@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from raftlog.errors import DamagedData
+from raftlog.model.volume import Volume
 from raftlog.record.checksum import crc32c
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.segments.index import from_big_endian, to_big_endian
 from raftlog.storage.segments.segment import replica_folder
 

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.checked_file import decode_checked_as, encode_checked
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.segment import replica_folder

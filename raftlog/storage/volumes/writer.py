@@ -7,8 +7,8 @@ from hashlib import sha256
 
 import msgspec
 
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import PART_BYTES, Disk, DiskFile, Write
 from raftlog.storage.volumes.layout import VolumeLayout

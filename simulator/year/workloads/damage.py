@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple
 
 from raftlog.errors import DamagedData
-from raftlog.record.losses import DAMAGED
+from raftlog.model.losses import DAMAGED
 from raftlog.storage.replica_log import ReplicaLog
 from simulator.checks.observed_state import Violation
 from simulator.environment.sim_cluster import broker_name

@@ -17,8 +17,8 @@ from raftlog.client.work.protocol import Instruction, ProgramReport
 from raftlog.deployment.declaration import Package, Program
 from raftlog.deployment.status import DeploymentStatus
 from raftlog.deployment.supervisor import Supervisor
+from raftlog.model.stateful import KeyState, State
 from raftlog.record.types import Record
-from raftlog.stateful import KeyState, State
 from simulator.checks.observed_state import Violation
 from simulator.year.incidents import Incident
 from simulator.year.ray_jobs import SimJobs

@@ -11,8 +11,8 @@ from raftlog import Output
 from raftlog.client.admin.health import Problem
 from raftlog.config import DAY_MS
 from raftlog.errors import InvalidRecord
+from raftlog.model.stateful import KeyState, State
 from raftlog.record.types import Record
-from raftlog.stateful import KeyState, State
 from simulator.year.dead_letters import remove_dead_letters
 from simulator.year.incidents import Incident
 from simulator.year.site import RETENTION, Site

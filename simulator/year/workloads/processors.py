@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from raftlog import Output
 from raftlog.config import DAY_MS
+from raftlog.model.stateful import KeyState, State
 from raftlog.record.types import Record
-from raftlog.stateful import KeyState, State
 from simulator.year.workloads.workload import Workload
 
 _TOPIC: Final = "orders"

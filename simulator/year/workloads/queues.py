@@ -11,7 +11,7 @@ from typing import Final
 from raftlog import Task, aio
 from raftlog.config import DAY_MS
 from raftlog.errors import UnknownTask
-from raftlog.record.task_records import ONLY_FOR_HEADER
+from raftlog.model.task_records import ONLY_FOR_HEADER
 from simulator.checks.observed_state import Violation
 from simulator.year.dead_letters import wait_for_dead_letters
 from simulator.year.site import OPERATOR, RETENTION

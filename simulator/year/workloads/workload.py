@@ -13,8 +13,8 @@ from typing import Any, ClassVar, Final
 from raftlog import aio
 from raftlog.client.admin.health import Problem
 from raftlog.config import Semantics
-from raftlog.record.pipeline_layout import pipeline_of, pipeline_of_stage
-from raftlog.regrouping import Source
+from raftlog.model.pipeline_layout import pipeline_of, pipeline_of_stage
+from raftlog.processing.regrouping import Source
 from simulator.year.incidents import Incident
 from simulator.year.results import Results
 from simulator.year.site import OPERATOR, OUTPUTS, Site

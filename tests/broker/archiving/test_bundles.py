@@ -21,7 +21,7 @@ from raftlog.broker.recovery.from_archive import cut_check
 from raftlog.client.admin.health import archive as archive_rules
 from raftlog.client.admin.health import judge
 from raftlog.errors import CorruptBatch, DamagedData
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.volume_file import volume_path
 from simulator.checks.bundles import files_of

@@ -7,8 +7,8 @@ import pytest
 from raftlog.broker.coordinators import worker_reports
 from raftlog.broker.coordinators.worker_reports import WorkerReports
 from raftlog.errors import Busy, ConfigError
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net.rpc_processors import ReportWorkerRequest
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 
 
 def add(reports, at, worker, state, group="g", **fields):

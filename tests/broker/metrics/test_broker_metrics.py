@@ -10,10 +10,10 @@ import pytest
 
 from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.queues import custom_task_ids
+from raftlog.model.time_status import PartitionTime, TimeStatus
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net.rpc import BrokerStatusRequest, MetadataRequest, ProducePartition, ProduceRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
-from raftlog.record.time_status import PartitionTime, TimeStatus
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.state.metadata_commands import SetDraining
 from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue as c

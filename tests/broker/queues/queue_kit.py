@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from raftlog.errors import RaftlogError, from_wire
+from raftlog.model.runs import Runs
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import (
     NO_WORKER,
@@ -22,7 +23,6 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.codec import encode_batch
 from raftlog.record.control import Marker
-from raftlog.record.runs import Runs
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch, values_of
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.broker.queues.deliveries import Deliveries, DeliveryRules
 from raftlog.errors import TaskLost
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World
 from tests.broker.queues.queue_kit import GROUP, Worker, describe, put

@@ -11,7 +11,7 @@ import pytest
 
 from raftlog.broker.queues.occurrences import LATE_MS, check_timing, due, next_after
 from raftlog.errors import ConfigError
-from raftlog.record.schedule import Schedule
+from raftlog.model.schedule import Schedule
 
 HOUR = 3_600_000
 

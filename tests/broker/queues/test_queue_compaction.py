@@ -14,6 +14,7 @@ import pytest
 from raftlog.broker.queues import queue_compaction
 from raftlog.config import BrokerConfig
 from raftlog.errors import CorruptBatch
+from raftlog.model.runs import Runs
 from raftlog.net.rpc_queues import (
     DELETE,
     MOVE,
@@ -25,7 +26,6 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.batch import Compression
 from raftlog.record.codec import encode_batch
-from raftlog.record.runs import Runs
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.segments.segment import replica_folder
 from raftlog.storage.verify import verify

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog.broker.queues.task_table import MOVES, TaskState, TaskTable
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 
 @pytest.mark.parametrize("start", list(MOVES))

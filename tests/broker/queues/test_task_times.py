@@ -6,7 +6,7 @@ from random import Random
 
 from raftlog.broker.queues import task_times
 from raftlog.broker.queues.task_times import TaskDeadlines
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 
 def test_range_deadlines_expire_like_per_task_deadlines(monkeypatch):

@@ -12,6 +12,11 @@ from hypothesis import strategies as st
 
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import RaftlogError
+from raftlog.model.consents import KnownLoss
+from raftlog.model.restores import Restore
+from raftlog.model.schedule import Schedule
+from raftlog.model.volume import Volume
+from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net import rpc_points
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.connection import RpcConnection
@@ -117,11 +122,6 @@ from raftlog.net.rpc_transactions import (
     OutcomesRequest,
     WriteMarkersRequest,
 )
-from raftlog.record.consents import KnownLoss
-from raftlog.record.restores import Restore
-from raftlog.record.schedule import Schedule
-from raftlog.record.volume import Volume
-from raftlog.record.worker_status import ProcessorSetup, WorkerReport
 from raftlog.security.acls import Acl, AclFilter, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Verifier
 from tests.broker.broker_kit import TOPIC, batch

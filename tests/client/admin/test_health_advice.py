@@ -22,8 +22,8 @@ from raftlog.client.admin.losses import LossDescription
 from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.deployment.status import DeploymentStatus
-from raftlog.record.pipeline_layout import internal_topic_of
-from raftlog.record.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_LEADER
+from raftlog.model.pipeline_layout import internal_topic_of
+from raftlog.model.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_LEADER
 from raftlog.telemetry.problem_kinds import PROBLEM_KINDS
 from raftlog.util.commands import shell_command
 

@@ -26,7 +26,7 @@ from raftlog import Log
 from raftlog.console.sampler import HOUR_S, RECENT_S, Sampler
 from raftlog.console.series import Series
 from raftlog.console.server import Console
-from raftlog.record.table_findings import TABLES_PREFIX
+from raftlog.model.table_findings import TABLES_PREFIX
 from raftlog.testing import LocalCluster
 from tests.console.browser.chromium import chromium
 from tests.console.browser.pages import Pages

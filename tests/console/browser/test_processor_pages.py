@@ -9,8 +9,8 @@ pytest.importorskip("selenium", reason="Selenium is not installed: pip install s
 from waiting import PATIENCE_S, until
 
 import raftlog
+from raftlog.model.worker_status import WorkerReport
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import WorkerReport
 from raftlog.testing import LocalCluster
 
 ERROR = 'OSError: <img src=x onerror="document.title=1"><b>the model server is down</b>'

@@ -27,7 +27,7 @@ from raftlog.data.tables.iceberg_removal import Removal
 from raftlog.data.tables.parquet import ParquetFolder, file_prefix, parquet_files
 from raftlog.data.tables.positions import Place
 from raftlog.errors import ConfigError
-from raftlog.record.table_findings import parse_long_history
+from raftlog.model.table_findings import parse_long_history
 from tests.data.tables import iceberg_kit
 from tests.data.tables.delta_kit import numbers as delta_numbers
 from tests.data.tables.delta_kit import written

@@ -8,12 +8,12 @@ import pytest
 import raftlog
 from raftlog import EventTime, Output, State, joins, serde, windows
 from raftlog.errors import ConfigError, InvalidRecord, StateMismatch
+from raftlog.model.stateful import FOREVER
 from raftlog.processing.engine.function import KeyedFunction
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.store import Store
-from raftlog.stateful import FOREVER
 from tests.processing.event_time.event_time_kit import DAY, at
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld, count
 

@@ -7,12 +7,12 @@ import msgspec
 import pytest
 
 from raftlog import EventTime, agg, regroup, windows
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.event_time.clock import InputClock, highest
 from raftlog.processing.event_time.forwarding import Forwarder
 from raftlog.processing.event_time.partition import Promise
 from raftlog.processing.planning.arguments import describe_work
 from raftlog.processing.stored_state.layout import Forwarded, InputProgress, Summary, forwarded_in
-from raftlog.stateful import FOREVER, NEVER
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, StateWorld
 
 WORK = describe_work("in", "out", "g", lambda record: None, None, {"event_time": EventTime(0, forward=True)})

@@ -9,8 +9,8 @@ import pytest
 from raftlog.broker.metrics.group_lag import GroupLag
 from raftlog.client.admin.health import phrases
 from raftlog.errors import ConfigError, ProcessingFailed, StateMismatch
+from raftlog.model.mirror_notes import decode_note
 from raftlog.processing.mirror.source import MirrorSource
-from raftlog.record.mirror_notes import decode_note
 from raftlog.telemetry.catalogue import GROUP_LAG
 from raftlog.telemetry.series_limit import SeriesLimiter
 from raftlog.util.turns import TurnBudget

@@ -12,9 +12,9 @@ import pytest
 
 from raftlog import EventTime, agg, joins, regroup, windows
 from raftlog.errors import RaftlogError, StateMismatch
+from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.event_time.window_bounds import bounds_at
 from raftlog.processing.stateful_stage.block_permit import BlockPermit
-from raftlog.stateful import FOREVER, NEVER
 from raftlog.testing import ProcessDriver
 from tests.processing.oracles.events import BLOCK_HEADER, FORGED_HEADERS, Traits
 from tests.processing.oracles.join_oracle import Join

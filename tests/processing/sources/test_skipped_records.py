@@ -12,10 +12,10 @@ from raftlog import RetryLater, State
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.errors import OffsetOutOfRange
+from raftlog.model import worker_status
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.processing.workers import status_reporter
 from raftlog.queues.browsing import QueuePartition
-from raftlog.record import worker_status
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.workers.workers_kit import StatusWorld, copy

@@ -6,7 +6,7 @@ from raftlog import EventTime, Output, joins
 from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
 from raftlog.cli.groups import _print_group
 from raftlog.errors import ConfigError
-from raftlog.record.time_status import RECENT_S, LateRecords, PartitionTime, TimeStatus
+from raftlog.model.time_status import RECENT_S, LateRecords, PartitionTime, TimeStatus
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.stateful_stage.state_kit import COUNT, ON_TIME, write

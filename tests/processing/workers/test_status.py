@@ -11,8 +11,8 @@ from raftlog.client.admin import health
 from raftlog.client.admin.descriptions import DeadLetterCount
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.errors import UnknownGroup
+from raftlog.model.worker_status import WorkerReport
 from raftlog.processing.workers.process_loop import ProcessLoop
-from raftlog.record.worker_status import WorkerReport
 from raftlog.telemetry import catalogue
 from tests.client.group_kit import GROUP, TOPIC
 from tests.processing.workers.workers_kit import StatusWorld, copy

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from raftlog.errors import StorageFull
+from raftlog.model.volume import Volume
 from raftlog.record.batch import Compression
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.disk import PART_BYTES
 from raftlog.storage.real_disk import RealDisk
 from raftlog.storage.store import BrokerStore

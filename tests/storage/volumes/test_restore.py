@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from functools import partial
 
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.restore import restore_volume
 from raftlog.storage.volumes.transfer import read_volume_chunk

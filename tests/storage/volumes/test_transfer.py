@@ -8,7 +8,7 @@ from hashlib import sha256
 import pytest
 
 from raftlog.errors import DamagedData
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.disk import PART_BYTES
 from raftlog.storage.volumes.transfer import (
     IncomingVolume,

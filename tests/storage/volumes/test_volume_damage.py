@@ -7,7 +7,7 @@ import random
 import pytest
 
 from raftlog.errors import DamagedData
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.verify import Outcome, verify_files
 from raftlog.storage.volumes.check import check_volume
 from raftlog.storage.volumes.reader import VolumeReader

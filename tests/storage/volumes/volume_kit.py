@@ -10,11 +10,11 @@ from typing import Generic, TypeVar
 
 from aiokafka.record.default_records import DefaultRecordBatch
 
+from raftlog.model.volume import Volume
 from raftlog.record.batch import BATCH_HEADER_BYTES, BatchHeader, Compression, stamped
 from raftlog.record.codec import BatchBuilder, uncompressed
 from raftlog.record.control import Marker, encode_marker
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
-from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.disk import Disk, Write

@@ -13,8 +13,8 @@ from raftlog.archive.volumes import VOLUMES, volume_name
 from raftlog.broker.archiving.access.chunks import ArchivedFile, ChunkCache
 from raftlog.broker.archiving.access.losses import MissingObjects
 from raftlog.errors import ArchiveRefused, ArchiveTaken, ArchiveUnavailable, DamagedData, RaftlogError
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.storage.config import ReplicaSpec
 
 REMOVALS: Final = "removals"

@@ -30,6 +30,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.leader_router import METADATA_LOG
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import ArchiveRefused, Busy, DamagedData, NotLeader, RaftlogError
+from raftlog.model.volume import Volume
 from raftlog.net.rpc import Empty, Struct
 from raftlog.net.rpc_archive import (
     ArchivedRequest,
@@ -44,7 +45,6 @@ from raftlog.net.rpc_archive import (
     WriteTailResponse,
 )
 from raftlog.raft.types import Entry, Role
-from raftlog.record.volume import Volume
 from raftlog.storage.snapshot_file import LogSnapshot, parse_snapshot
 
 logger = logging.getLogger("raftlog.broker")

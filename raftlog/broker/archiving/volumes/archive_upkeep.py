@@ -26,8 +26,8 @@ from raftlog.broker.archiving.access.removal import KnownCuts, UnneededObjects, 
 from raftlog.broker.archiving.access.scrub import Scrub
 from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
 from raftlog.errors import DamagedData, RaftlogError
+from raftlog.model.volume import Volume
 from raftlog.raft.raw_node import RawNode
-from raftlog.record.volume import Volume
 from raftlog.state.metadata import MetadataState
 
 logger = logging.getLogger("raftlog.broker")

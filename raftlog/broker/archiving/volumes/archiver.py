@@ -38,7 +38,7 @@ from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.retention import Retention, last_index_below
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
-from raftlog.record.volume import LISTED_VOLUMES_MAX, Volume
+from raftlog.model.volume import LISTED_VOLUMES_MAX, Volume
 from raftlog.state.partition import AddVolumes, ForgetAborted, PartitionState
 from raftlog.storage.segments.ranges import (
     count_below_offset,

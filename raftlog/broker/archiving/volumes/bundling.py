@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from raftlog.broker.archiving.access.archive import Archive
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.record.volume import Volume
+from raftlog.model.volume import Volume
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.volumes.bundles import encode_bundle
 

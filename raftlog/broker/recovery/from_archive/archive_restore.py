@@ -34,9 +34,9 @@ from raftlog.broker.recovery.new_timeline import (
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, DataDirError
+from raftlog.model.volume import Volume
 from raftlog.raft.types import Append, ConfState, Entry, HardState
 from raftlog.record.gap import GAP_OFFSETS
-from raftlog.record.volume import Volume
 from raftlog.state.metadata import METADATA_TOPIC_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
 from raftlog.state.partition import PartitionState
 from raftlog.state.restored import restored_metadata, restored_state

@@ -44,9 +44,9 @@ from raftlog.broker.recovery.from_archive.partition_salvage import (
 )
 from raftlog.config import TopicConfig
 from raftlog.errors import DamagedData, IncompatibleVersion
+from raftlog.model.volume import Volume
 from raftlog.raft.types import ConfState
 from raftlog.record.gap import GAP_OFFSETS
-from raftlog.record.volume import Volume
 from raftlog.state.command import ApplyMismatch
 from raftlog.state.groups import GroupsState
 from raftlog.state.image import Topic

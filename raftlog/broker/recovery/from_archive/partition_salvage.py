@@ -26,13 +26,13 @@ from raftlog.archive.bucket import Bucket, ListedObject
 from raftlog.archive.cuts import Group, GroupContents
 from raftlog.archive.volumes import is_volume_intact, parse_volume_name, volume_name
 from raftlog.errors import DamagedData
+from raftlog.model.volume import Volume
 from raftlog.raft.types import ConfState, Entry
 from raftlog.record.batch import TRANSACTIONAL, BatchHeader
 from raftlog.record.control import decode_marker
 from raftlog.record.frame import BATCH, FRAME_HEADER_BYTES, Buffer, encode_frame
 from raftlog.record.gap import BATCH_OFFSETS_MAX
 from raftlog.record.subset import batch_without_records
-from raftlog.record.volume import Volume
 from raftlog.state.partition import PartitionState
 from raftlog.storage.config import StorageConfig
 from raftlog.storage.snapshot_file import LogSnapshot

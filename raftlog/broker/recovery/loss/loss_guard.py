@@ -18,8 +18,8 @@ from raftlog.broker.recovery.loss.other_copies import (
     check_unproven,
 )
 from raftlog.errors import Busy, DamagedData, RaftlogError
-from raftlog.record.consents import KnownLoss
-from raftlog.record.replica_faults import WAITS_FOR_DISK, ReplicaFault
+from raftlog.model.consents import KnownLoss
+from raftlog.model.replica_faults import WAITS_FOR_DISK, ReplicaFault
 from raftlog.storage.segments.segment import Segment
 
 _RECHECK_MS: Final = 30_000

@@ -1,4 +1,4 @@
-"""Keeps the metadata's record of each partition's losses up to date (see ``record/consents.py``).
+"""Keeps the metadata's record of each partition's losses up to date (see ``model/consents.py``).
 
 The leader of a partition reports the ranges that are skipped without a consent, and the transactions that a
 loss has aborted. It also removes each consent that is no longer needed, so that it cannot cover a later
@@ -20,7 +20,7 @@ from raftlog.broker.partitions.host import PartitionHost
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.task_finder import batches_of
 from raftlog.errors import DamagedData, RaftlogError
-from raftlog.record.consents import (
+from raftlog.model.consents import (
     ABORTED,
     ACCEPTED,
     POWER,
@@ -31,8 +31,8 @@ from raftlog.record.consents import (
     ranges_of,
     skip_report,
 )
+from raftlog.model.runs import Runs
 from raftlog.record.control import ANY_PRODUCER_ID
-from raftlog.record.runs import Runs
 from raftlog.state.aborted import UnmarkedAbort
 from raftlog.state.metadata_commands import ChangeKnownLosses
 from raftlog.storage.segments.segment import batch_fields

@@ -17,9 +17,9 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost
 from raftlog.errors import Busy, RaftlogError
-from raftlog.record.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
-from raftlog.record.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_DISK
-from raftlog.record.runs import Runs
+from raftlog.model.consents import ACCEPTED, BlockedRange, covers, name_ranges, ranges_of
+from raftlog.model.replica_faults import WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.model.runs import Runs
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.config import ReplicaSpec

@@ -14,8 +14,8 @@ from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.volume_transfer import VolumeTransfer
 from raftlog.broker.recovery.loss.other_copies import check_absent, check_accepted, check_responded
 from raftlog.errors import ArchiveUnavailable, RaftlogError
+from raftlog.model.volume import Volume
 from raftlog.record.frame import Buffer
-from raftlog.record.volume import Volume
 from raftlog.state.image import Topic
 from raftlog.storage.volumes.volume_file import ReadPart
 

@@ -51,6 +51,9 @@ from raftlog.broker.replication.liveness import BrokerLiveness
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.snapshot_transfer import CHUNK_BYTES, SNAPSHOT_BYTES_MAX
 from raftlog.errors import CorruptFrame, DamagedData, NotLeader, ProtocolError, RaftlogError
+from raftlog.model.consents import LASTING_S, BlockedRange, KnownLoss
+from raftlog.model.replica_faults import ReplicaFault
+from raftlog.model.runs import Runs
 from raftlog.net.rpc import MetadataRequest
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
@@ -59,9 +62,6 @@ from raftlog.net.rpc_repair import (
     SnapshotBytesResponse,
 )
 from raftlog.raft.types import Role
-from raftlog.record.consents import LASTING_S, BlockedRange, KnownLoss
-from raftlog.record.replica_faults import ReplicaFault
-from raftlog.record.runs import Runs
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.repair.log_repair import LogRepair
 from raftlog.storage.segments.damage import BrokenLog, BrokenSnapshot

@@ -32,10 +32,10 @@ from raftlog.errors import (
     RaftlogError,
     StorageFailed,
 )
+from raftlog.model.consents import name_ranges
+from raftlog.model.replica_faults import WAITS_FOR_ARCHIVE
 from raftlog.net.rpc_repair import SegmentBytesRequest, SegmentBytesResponse
-from raftlog.record.consents import name_ranges
 from raftlog.record.frame import iter_frames
-from raftlog.record.replica_faults import WAITS_FOR_ARCHIVE
 from raftlog.state.image import Topic
 from raftlog.storage.disk import Disk
 from raftlog.storage.repair.intact_frames import READ_BYTES, frames_after, valid_run

@@ -12,7 +12,7 @@ from raftlog.client.admin.health.phrases import brokers_phrase, counted, format_
 from raftlog.client.admin.health.report import Problem, Severity
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.pending_losses import ABSENT
-from raftlog.record.volume import LISTED_VOLUMES_MAX, LISTED_VOLUMES_WARNING
+from raftlog.model.volume import LISTED_VOLUMES_MAX, LISTED_VOLUMES_WARNING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 

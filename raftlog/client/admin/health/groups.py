@@ -17,11 +17,11 @@ from raftlog.client.admin.health.phrases import format_names, in_brackets
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.stages import by_pipeline, describe_leftover_records
-from raftlog.record.mirror_notes import mirrored_topic
-from raftlog.record.pipeline_layout import pipeline_of, stage_of
-from raftlog.record.state_records import MOVE_PREFIX, REPLAY_EFFECTS
-from raftlog.record.time_status import explain_lateness
-from raftlog.record.worker_status import ABANDONED, FAILED, LOST, RUNNING, STOPPED, STUCK, WAITING
+from raftlog.model.mirror_notes import mirrored_topic
+from raftlog.model.pipeline_layout import pipeline_of, stage_of
+from raftlog.model.state_records import MOVE_PREFIX, REPLAY_EFFECTS
+from raftlog.model.time_status import explain_lateness
+from raftlog.model.worker_status import ABANDONED, FAILED, LOST, RUNNING, STOPPED, STUCK, WAITING
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible
 

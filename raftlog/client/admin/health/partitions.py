@@ -16,8 +16,8 @@ from raftlog.client.cluster.leaderless import (
     accept_loss_command,
     lost_power,
 )
-from raftlog.record.consents import name_ranges
-from raftlog.record.replica_faults import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
+from raftlog.model.consents import name_ranges
+from raftlog.model.replica_faults import WAITS_FOR_ARCHIVE, WAITS_FOR_BROKERS, WAITS_FOR_DISK
 from raftlog.util.commands import shell_command
 from raftlog.util.visible import visible
 

@@ -12,8 +12,8 @@ from raftlog.client.admin.health.phrases import counted, format_names, in_bracke
 from raftlog.client.admin.health.report import Problem
 from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.queues import WORKERS, FailingTaskDescription, QueueDescription
-from raftlog.record.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
-from raftlog.record.worker_status import FINISHED, LOST
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX
+from raftlog.model.worker_status import FINISHED, LOST
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 from raftlog.util.units import format_rounded_duration

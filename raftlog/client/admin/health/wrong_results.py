@@ -14,9 +14,9 @@ from raftlog.client.admin.health.survey import Survey
 from raftlog.client.admin.losses import LossDescription
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftlog.errors import ConfigError
-from raftlog.record.losses import DAMAGED, recovery_advice
-from raftlog.record.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
-from raftlog.record.worker_status import REMEMBERED_S
+from raftlog.model.losses import DAMAGED, recovery_advice
+from raftlog.model.table_findings import TABLES_PREFIX, parse_findings, parse_long_history
+from raftlog.model.worker_status import REMEMBERED_S
 from raftlog.util.commands import shell_command
 from raftlog.util.units import format_rounded_duration
 from raftlog.util.visible import visible

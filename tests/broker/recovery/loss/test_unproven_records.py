@@ -9,7 +9,7 @@ import pytest
 from raftlog.broker.recovery.repair.segment_salvage import SegmentSalvage
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.client.admin.topics import Admin
-from raftlog.record.consents import LASTING_S
+from raftlog.model.consents import LASTING_S
 from raftlog.storage.repair.missing_records import _WatchedFile
 from tests.broker.archiving.archive_kit import Cutting
 from tests.broker.host_kit import TOPIC, Host

@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.errors import ConfigError
 from raftlog.record.codec import encode_batch
-from raftlog.record.search import Filter, Pattern, encode_pattern, parse_pattern
+from raftlog.util.record_search import Filter, Pattern, encode_pattern, parse_pattern
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftlog import serde as serdes
 from raftlog.errors import ConfigError
-from raftlog.record.time_field import TimeField
+from raftlog.model.time_field import TimeField
 from raftlog.util.units import Span, number_in
 
 if TYPE_CHECKING:

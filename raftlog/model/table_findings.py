@@ -6,7 +6,7 @@ it last occurred::
 
     tables:5f1c09aa77b2=0-120;found:possibly_erased@1767225600
 
-A finding ends with "!" if the cluster's metadata has also stored it as a loss (``record/losses.py``). The
+A finding ends with "!" if the cluster's metadata has also stored it as a loss (``model/losses.py``). The
 health check then reports that loss instead.
 
 A warning that a table has too many versions may come next, such as ``;long-history:5f1c09aa77b2@1767225600``.

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.record.table_findings import KINDS as TABLE_FINDINGS
+from raftlog.model.table_findings import KINDS as TABLE_FINDINGS
 from raftlog.util.commands import shell_command
 
 SKIPPED: Final = "skipped"

@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from raftlog.errors import ConfigError
+from raftlog.model.stateful import State, span_ms
 from raftlog.record.fields import name_of, path_of
 from raftlog.record.types import TOPIC_PARTITIONS_MAX, Record
-from raftlog.stateful import State, span_ms
 from raftlog.util.names import validate_topic_name
 from raftlog.util.units import Span
 

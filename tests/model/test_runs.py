@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-import raftlog.record.runs
-from raftlog.record.runs import OFFSET_MAX, Runs
+import raftlog.model.runs
+from raftlog.model.runs import OFFSET_MAX, Runs
 from tests.random_inputs import examples
 
 LOW = st.integers(0, 40)
@@ -67,7 +67,7 @@ def test_two_sets_are_joined_and_subtracted(
     (runs, model), (other, other_model) = build(some), build(others)
     joined, rest = runs.copy(), runs.copy()
     # The threshold selects either the bulk algorithm or the one that handles a range at a time.
-    with patch.object(raftlog.record.runs, "_BULK_RANGES_MIN", many):
+    with patch.object(raftlog.model.runs, "_BULK_RANGES_MIN", many):
         joined.update(other)
         rest.subtract(other)
     assert (joined.size, rest.size) == (len(model | other_model), len(model - other_model))

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.record.runs import Runs
+from raftlog.model.runs import Runs
 
 LASTING_S: Final = 600
 """A read error that has persisted for this time is treated as lasting. Consumers then get an error instead of
