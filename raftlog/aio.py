@@ -31,7 +31,7 @@ from raftlog.client.consumer.aio_table import Table
 from raftlog.client.producer.aio_producer import OnceTransaction, Producer, Transaction
 from raftlog.client.runs.aio_run import Run
 from raftlog.config import BrokerConfig
-from raftlog.environment import Environment, Transport
+from raftlog.config.environment import Environment, Transport
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.queues.aio_queue import Queue
 from raftlog.util.units import Size, Span, seconds_of

@@ -20,7 +20,7 @@ from raftlog.config import (
     default_data_dir,
     validate_topic_name,
 )
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError, InvalidTopic
 from raftlog.record.types import TopicPartition
 

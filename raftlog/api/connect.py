@@ -28,7 +28,7 @@ from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.process_client import is_attached
 from raftlog.client.cluster.transports import network_for, transport_of
 from raftlog.client.consumer.offsets import check_timeout
-from raftlog.environment import Environment, Transport
+from raftlog.config.environment import Environment, Transport
 from raftlog.errors import ConfigError, ConnectionLost, NotRunning, RequestTimeout
 from raftlog.net.network import real_runtime
 from raftlog.net.tls import CLUSTER_NAME, trust

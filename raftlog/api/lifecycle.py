@@ -18,7 +18,7 @@ from raftlog.client.cluster.options_file import with_options_file
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.client.consumer.offsets import check_count
 from raftlog.client.work.gate import is_deployed
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError
 from raftlog.util.commands import errors_for_cluster, shell_command
 from raftlog.util.visible import redact_address

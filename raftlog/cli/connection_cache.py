@@ -29,7 +29,7 @@ from typing import Final
 import msgspec
 
 from raftlog.client.cluster.connections import Bootstrap
-from raftlog.environment import Environment, default_state_dir
+from raftlog.config.environment import Environment, default_state_dir
 from raftlog.util.raylets import raylets
 
 logger = logging.getLogger("raftlog.cli")

@@ -20,7 +20,7 @@ from raftlog.cli.session import responds, session
 from raftlog.client.admin.readiness import is_of_this_machine
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.client.cluster.options_file import configured_data_dir
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import DamagedData, IncompatibleVersion, NotRunning
 from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity
 from raftlog.util.raylets import raylets

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.client.cluster.connections import Bootstrap
     from raftlog.client.cluster.start_options import StartOptions
+    from raftlog.config.environment import Environment
     from raftlog.deployment.on_ray.supervisor_client import SupervisorClient
-    from raftlog.environment import Environment
 
 CONNECT_TIMEOUT_S = 10.0
 """How long a command waits for a cluster to respond."""
@@ -162,7 +162,7 @@ def _attach() -> None:
 
 def check_inside_ray_cluster() -> None:
     """Raise ConfigError if the user has named a remote cluster with ``--servers``."""
-    from raftlog.environment import Environment
+    from raftlog.config.environment import Environment
 
     servers = Environment.read().servers
     if servers:
@@ -208,7 +208,7 @@ def _connect(name: str) -> Log:
     attaching to Ray is slow, and look the cluster up through Ray only if that fails.
     """
     import raftlog
-    from raftlog.environment import Environment
+    from raftlog.config.environment import Environment
 
     environment = Environment.read()
     _prompt_for_missing_password(environment)

@@ -369,7 +369,7 @@ def partitions_table(
     If ``record_rates`` is given, the table includes records per second. If any topic is compacted, it also
     shows how much was written since the last compaction.
     """
-    from raftlog.kafka_settings import is_compacted
+    from raftlog.config.kafka_settings import is_compacted
 
     headers = ["topic", "partition", "leader", "term", "replicas", "start", "committed", "end", "behind"]
     if record_rates is not None:

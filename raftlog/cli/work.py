@@ -373,7 +373,7 @@ def _show_logs() -> None:
     """Log task failures to stderr, unless the user's module has already configured logging."""
     import logging
 
-    from raftlog.environment import Environment
+    from raftlog.config.environment import Environment
     from raftlog.telemetry.logs import configure
 
     if not logging.getLogger("raftlog").hasHandlers():

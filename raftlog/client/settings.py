@@ -42,7 +42,7 @@ def documents_settings(settings: type[Any]) -> Callable[[F], F]:
     return explained
 
 
-# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config.py --
+# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config --
 
 
 class ProducerSettings(TypedDict, total=False):

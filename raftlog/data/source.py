@@ -18,6 +18,7 @@ from ray.data.datasource import Datasource, ReadTask
 
 from raftlog.api.extension import client_of, connect, io_thread, wait_for_mirrors
 from raftlog.archive.point import PointName
+from raftlog.config.environment import Environment
 from raftlog.data.archive_spans import attach_archived_volumes, find_archived
 from raftlog.data.missed_tombstones import GroupTombstoneCheck
 from raftlog.data.planning import estimate_sizes, find_spans
@@ -28,7 +29,6 @@ from raftlog.data.run_settings import protect_read
 from raftlog.data.spans import Offsets, Span, Where, offsets_of_spans, split_spans
 from raftlog.data.surveying import survey
 from raftlog.data.value_types import make_schema_resolver
-from raftlog.environment import Environment
 from raftlog.errors import ConfigError, UnknownTopic
 from raftlog.record.columns import SCHEMA
 

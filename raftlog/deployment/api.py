@@ -11,11 +11,11 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from raftlog.config.environment import Environment
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S, Package, Program, check_name, check_program
 from raftlog.deployment.outcomes import DeployOutcome, outcome_of
 from raftlog.deployment.packages import check_package
 from raftlog.deployment.status import DeploymentStatus, DeployTicket, JobStatus
-from raftlog.environment import Environment
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 from raftlog.util.commands import shell_command
 from raftlog.util.extras import importing

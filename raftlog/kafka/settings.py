@@ -15,6 +15,7 @@ from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
 from raftlog.broker.metadata.internal_topics import check_reserved
 from raftlog.broker.metadata.topic_config import plan_change
 from raftlog.config import BrokerConfig, Settings, TopicConfig
+from raftlog.config.kafka_settings import Kind
 from raftlog.errors import ConfigError, ProtocolError, RaftlogError
 from raftlog.kafka.controller import CHANGE_TIMEOUT_S, apply_command, change_metadata
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
@@ -30,7 +31,6 @@ from raftlog.kafka.group_settings import (
 from raftlog.kafka.items import Row, failure, serve_each
 from raftlog.kafka.session import Session
 from raftlog.kafka.setting_texts import UNLIMITED_VALUES, setting_texts
-from raftlog.kafka_settings import Kind
 from raftlog.net.frames import Buffer
 from raftlog.net.rpc_cluster import ConfigureTopicRequest
 from raftlog.security.acls import CLUSTER_NAME, Operation, Resource

@@ -7,7 +7,8 @@ from typing import Annotated, Any, Literal
 from pydantic import Field
 
 from raftlog import Log
-from raftlog.config import DAY_MS, Rate, Settings
+from raftlog.config import DAY_MS, Settings
+from raftlog.config.base import Rate
 from raftlog.errors import ConfigError
 
 

@@ -7,9 +7,9 @@ import re
 
 import pytest
 
-from raftlog import errors, kafka_settings
+from raftlog import errors
 from raftlog.cli.advice import format_error_for_shell, remember_cluster
-from raftlog.config import TopicConfig
+from raftlog.config import TopicConfig, kafka_settings
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.util.commands import for_cluster, shell_command
 

@@ -32,8 +32,16 @@ try:
 finally:
     print(*sys.modules, sep="\\n", file=sys.stderr)
 """
-SLOW = {"aiohttp", "aiokafka", "cryptography", "ray", "raftlog.broker", "raftlog.config", "urllib.request"}
-"""Modules that only other commands need. ``raftlog.config`` is slow because it builds pydantic models.
+SLOW = {
+    "aiohttp",
+    "aiokafka",
+    "cryptography",
+    "ray",
+    "raftlog.broker",
+    "raftlog.config.base",
+    "urllib.request",
+}
+"""Modules that only other commands need. ``raftlog.config.base`` is slow because it imports pydantic.
 
 pydantic itself is not listed, because Typer imports it to validate the arguments of every command.
 """

@@ -16,7 +16,7 @@ import raftlog
 from raftlog import aio
 from raftlog.cli.main import app
 from raftlog.config import Settings
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError
 from raftlog.security.settings import SecurityConfig
 from raftlog.serve.settings import TaskQueueConfig

@@ -29,7 +29,7 @@ from raftlog.processing.planning.stages import plan_stages
 from tools.reference.settings import TEST_HOOKS
 
 MODULE = Path(written_settings.__file__)
-BEGIN = "# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config.py --\n"
+BEGIN = "# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config --\n"
 MODELS: dict[str, type[Settings]] = {
     "ProducerSettings": ProducerConfig,
     "ConsumerSettings": ConsumerConfig,

@@ -30,7 +30,7 @@ from pydantic.errors import PydanticInvalidForJsonSchema
 
 import raftlog
 from raftlog.config import ProcessConfig, Settings
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import RaftlogError
 from raftlog.telemetry import catalogue
 from tools.reference.settings import TEST_HOOKS

@@ -15,7 +15,7 @@ import yaml
 from raftlog.actors.nodes.node_settings import differing_settings, settings_on_node
 from raftlog.api.lifecycle import checked_options
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from tests.deploy.fake_kuberay import ray_cluster, reconcile
 from tools.make_kuberay import CHART, DEPLOY, find_helm, render
 

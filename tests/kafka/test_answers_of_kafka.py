@@ -13,8 +13,8 @@ import pytest
 from kio.schema.errors import ErrorCode
 from waiting import until, until_passes
 
+from raftlog.config.kafka_settings import NEVER
 from raftlog.errors import ConfigError
-from raftlog.kafka_settings import NEVER
 from raftlog.record.batch import BatchHeader, Compression
 from raftlog.record.codec import encode_batch
 from raftlog.testing import LocalCluster

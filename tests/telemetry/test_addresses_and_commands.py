@@ -103,7 +103,7 @@ def test_no_character_in_a_password_defeats_redaction(has_scheme, around) -> Non
         lambda login: open_bucket(f"s3://{login}@bucket/folder"),
         lambda login: open_bucket(f"{login}@bucket"),
         lambda login: parse_servers(f"{login}@registry.invalid"),
-        lambda login: raftlog.environment.Environment(cluster=f"kafka://{login}@registry.invalid"),
+        lambda login: raftlog.config.environment.Environment(cluster=f"kafka://{login}@registry.invalid"),
         lambda login: TaskQueueConfig(login=login),
         lambda login: SecurityConfig(oauth_keys=f"ftp://{login}@login.invalid/keys"),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.kafka.setting_texts import docstrings
 from tools.reference.markdown import inline, joined, sentence, table
 

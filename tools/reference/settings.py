@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from raftlog import kafka_settings
 from raftlog.config import (
     BrokerConfig,
     ConsumerConfig,
@@ -15,6 +14,7 @@ from raftlog.config import (
     QueueConfig,
     Settings,
     TopicConfig,
+    kafka_settings,
 )
 from raftlog.kafka.setting_texts import docstrings
 from raftlog.security.settings import SecurityConfig

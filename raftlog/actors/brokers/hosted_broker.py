@@ -43,7 +43,7 @@ from raftlog.broker.tuning import open_files
 from raftlog.broker.tuning.gc_tuning import raise_gc_thresholds
 from raftlog.broker.tuning.malloc_tuning import keep_freed_memory
 from raftlog.config import BrokerConfig
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ForeignDataDir, NotRunning, RaftlogError
 from raftlog.kafka import check_installed
 from raftlog.net.network import ignore_exception, real_runtime

@@ -38,7 +38,7 @@ from raftlog.archive.open_bucket import NO_ARCHIVE, open_bucket
 from raftlog.client.cluster.cluster_client import Bootstrap
 from raftlog.client.cluster.start_options import StartOptions
 from raftlog.config import BrokerConfig
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import (
     AlreadyRunning,
     ConfigError,

@@ -14,7 +14,7 @@ import ray.util.client
 from raftlog.actors.options import head_task_options
 from raftlog.actors.uv_hook import check_workers_can_start
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.environment import Environment, default_data_dir
+from raftlog.config.environment import Environment, default_data_dir
 
 
 class StartDirectory(NamedTuple):

@@ -22,7 +22,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.environment import Environment, default_state_dir
+from raftlog.config.environment import Environment, default_state_dir
 from raftlog.errors import DamagedData, DataNotFound
 from raftlog.storage.identity import IDENTITY_PATH, parse_identity
 from raftlog.util.commands import shell_command

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from raftlog.config import BrokerConfig
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError
 
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from raftlog.api.log import Log
     from raftlog.client.admin.health import Health
     from raftlog.config import BrokerConfig
-    from raftlog.environment import Transport
+    from raftlog.config.environment import Transport
 
 
 def start(

@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError
 from raftlog.util.units import seconds_of
 

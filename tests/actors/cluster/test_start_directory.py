@@ -21,7 +21,7 @@ from raftlog.actors.nodes.node_folders import NodeProbe
 from raftlog.actors.nodes.node_inventory import RayNode
 from raftlog.actors.nodes.volatile_storage import Storage, storage_of
 from raftlog.client.cluster.start_options import StartOptions
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import AlreadyRunning, ConfigError, DataNotFound
 from raftlog.storage.identity import Identity
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftlog.actors.nodes.node_settings import differing_settings, settings_on_node
-from raftlog.environment import Environment
+from raftlog.config.environment import Environment
 from raftlog.errors import ConfigError
 
 OF_CLUSTER = {"archive": "s3://a", "tls_cert_file": "/tls.crt", "tls_key_file": "/tls.key"}
