@@ -68,7 +68,7 @@ YEAR: Final = (
     ),
     Mutation(
         "year: a weekly group loses its offsets",
-        "raftlog.config",
+        "raftlog.config.broker",
         'return "offsets_retention_ms" not in self.model_fields_set',
         "return False",
         profile=_year("consumers"),

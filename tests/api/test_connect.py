@@ -9,7 +9,7 @@ import pytest
 from waiting import PATIENCE_S
 
 import raftlog
-import raftlog.actors
+import raftlog.actors.cluster
 from raftlog import aio
 from raftlog.api import connect
 from raftlog.client.cluster.cluster_client import Bootstrap
@@ -46,8 +46,9 @@ class FakeLaunch:
 def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
     """Replace the modules that start and find clusters on Ray with one fake."""
     fake = FakeLaunch()
-    for module in ("launch", "discovery", "ray_connection"):
-        monkeypatch.setattr(raftlog.actors, module, fake, raising=False)
+    for module in ("launch", "discovery"):
+        monkeypatch.setattr(raftlog.actors.cluster, module, fake, raising=False)
+    monkeypatch.setattr(raftlog.actors, "ray_connection", fake, raising=False)
     monkeypatch.setattr(connect, "_keepers", {})
     return fake
 

@@ -172,7 +172,7 @@ def test_reader_neither_rejoins_ray_nor_reads_another_cluster(cluster, monkeypat
     found = cluster.bootstrap
     client = SimpleNamespace(SupervisorClient=lambda _: FakeReader([CRASHED]))
     discovery = SimpleNamespace(find=lambda *_: found)
-    monkeypatch.setitem(sys.modules, "raftlog.actors", SimpleNamespace(discovery=discovery))
+    monkeypatch.setitem(sys.modules, "raftlog.actors.cluster", SimpleNamespace(discovery=discovery))
     monkeypatch.setitem(sys.modules, "raftlog.deployment.on_ray.supervisor_client", client)
     monkeypatch.setattr(process_client, "attach", None)
     monkeypatch.setattr(process_client, "is_attached", lambda: True)

@@ -9,17 +9,14 @@ import grimp
 import pytest
 from grimp import ImportGraph
 
-ACTOR_ONLY_IMPORTS = (
-    ("raftlog.actors.metadata", "raftlog.actors.cluster.cluster_host"),
-    ("raftlog.actors.broker", "raftlog.actors.brokers.hosted_broker"),
-)
+ACTOR_ONLY_IMPORTS = (("raftlog.actors.broker", "raftlog.actors.brokers.hosted_broker"),)
 """The imports that cross into another process. Clients import an actor's class in order to call it, but only
 the actor's own process imports the implementation.
 """
 IMPORTS_BY_NAME = (("client.producer.delivery", "actors.promises"),)
 """The calls of ``importlib.import_module`` that close a cycle. The graph does not contain them by itself."""
-CYCLE_MODULES_MAX = 8
-"""The largest cycle consists of imports for type annotations within one package."""
+CYCLE_MODULES_MAX = 12
+"""The largest cycle lies within ``storage``, and only a type annotation in ``replica_log`` closes it."""
 KNOWN_CYCLES = (
     ("broker.coordinators.classic_groups", "broker.coordinators.group_replica"),
     ("client.consumer.rebalance", "client.consumer.actions"),

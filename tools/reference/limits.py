@@ -43,7 +43,7 @@ _LIMITS: Final = {
             "producer that has been idle longest and has no open transaction."
         ),
         "Number of entries in a partition's list of archived volumes": (
-            "{record.volume.LISTED_VOLUMES_MAX}. One entry describes up to "
+            "{model.volume.LISTED_VOLUMES_MAX}. One entry describes up to "
             "{storage.config.StorageConfig.volumes_per_bundle} "
             "volumes, which are its files in the archive."
         ),
@@ -74,7 +74,7 @@ _LIMITS: Final = {
         "{util.backoff.DELAY_MAX_S}.",
         "Number of schedules on one topic": "{state.schedules.SCHEDULES_MAX}",
         "Total size of the schedules on one topic": "{state.schedules.BYTES_MAX}",
-        "Size of one schedule": "{record.schedule.SCHEDULE_BYTES_MAX}",
+        "Size of one schedule": "{model.schedule.SCHEDULE_BYTES_MAX}",
         "Interval of a schedule": "from {occurrences.EVERY_MS_MIN} to {occurrences.EVERY_MS_MAX}",
         "Number of missed occurrences for which a schedule creates tasks afterwards": (
             "{occurrences.MISSED_MAX}"
