@@ -17,7 +17,7 @@ from raftlog.console.listing import DEFAULT_PAGE_SIZE
 from raftlog.console.record_rows import DETAIL_BYTES, to_display_data
 from raftlog.console.site import SITE, json_response
 from raftlog.errors import RequestTimeout
-from raftlog.record.task_records import DEAD_LETTER_SUFFIX
+from raftlog.model.task_records import DEAD_LETTER_SUFFIX
 from raftlog.util.names import name_with_suffix
 
 if TYPE_CHECKING:
