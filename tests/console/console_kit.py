@@ -100,7 +100,7 @@ def console_command(environment: Mapping[str, str]) -> Iterator[ConsoleProcess]:
             yield ConsoleProcess(url)
         finally:
             process.send_signal(signal.SIGINT)
-    assert process.returncode == 130
+    assert process.returncode == 130, f"the command exited with {process.returncode}"
 
 
 def make_dead_letters(

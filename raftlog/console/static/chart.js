@@ -16,7 +16,7 @@ const HEIGHT = 100;
  */
 export function chart({ lines, format, label, span }) {
   const all = lines.flatMap((line) => line.points);
-  if (lines.some((line) => line.points.length < 2)) return h("p", { class: "chart empty" }, "Collecting data. The chart appears in a few seconds.");
+  if (lines.some((line) => line.points.length < 2)) return h("p", { class: "chart empty" }, "There is too little data for a chart so far.");
   const to = Math.max(...all.map(([at]) => at));
   const from = Math.max(to - span, Math.min(...all.map(([at]) => at)));
   const top = nice(Math.max(...all.map(([, value]) => value)));
