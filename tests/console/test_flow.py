@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from raftlog.client.admin.descriptions import (
     DeadLetterCount,
@@ -17,6 +18,7 @@ from raftlog.client.admin.event_time import EventTimeDescription
 from raftlog.client.admin.queues import QueueDescription
 from raftlog.console.flow import describe_flow
 from raftlog.console.groups import _growth_per_s
+from raftlog.console.sampler import Sample, Sampler
 from raftlog.console.series import Series
 
 STAGE = "raftlog.stage.join.payments"
@@ -112,3 +114,27 @@ def test_the_trend_ignores_the_start_and_the_commits(lags, for_s, busy, expected
         series.add(at * 10, lag)
     group = processor("g", ("orders",), None, busy=busy, for_s=for_s)
     assert _growth_per_s([group], SimpleNamespace(recent_lag={"g": series})) == expected
+
+
+@pytest.mark.parametrize(
+    ("lags", "expected"),
+    [
+        pytest.param([[], [3000], [3020]], 2.0, id="no partition yet"),
+        pytest.param([[9], [9, 3000], [9, 3020]], 2.0, id="a partition joins"),
+        pytest.param([[90, 90], [90, 90], [90, None]], None, id="a partition goes offline"),
+        pytest.param([[90, 90], [90, None], [90, 90], [90, 90]], 0.0, id="a partition returns"),
+    ],
+)
+def test_the_trend_compares_only_lags_of_the_same_partitions(lags, expected) -> None:
+    sampler = Sampler(None)
+    previous = None
+    for step, of_partitions in enumerate(lags):
+        offsets = [
+            GroupOffsetDescription("orders", index, 0, lag, lag, "", None)
+            for index, lag in enumerate(of_partitions)
+        ]
+        group = replace(consumers("g"), offsets=offsets)
+        sample = Sample(10.0 * step, 0.0, None, {}, {"g": group}, [], None, {}, {})
+        sampler._record_lag(group, sample, previous)
+        previous = sample
+    assert _growth_per_s([group], sampler) == expected

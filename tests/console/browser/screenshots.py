@@ -159,6 +159,7 @@ def shoot(pages: Pages, name: str, health: str = "All is well", only: str | None
     The wait is needed because followers occasionally lag for a moment. ``only`` selects a part of the page.
     """
     pages.wait_for(health, "#health")
+    pages.until(lambda: "Replicas that are behind" not in pages.text("main"))  # On a busy machine, some are.
     pages.driver.execute_script(FONTS)
     pages.driver.execute_async_script("document.fonts.ready.then(() => requestAnimationFrame(arguments[0]))")
     settings = {"format": "webp", "quality": QUALITY}
@@ -213,7 +214,7 @@ def shoot_all(pages: Pages, console: Console, log: Log) -> None:
         make_dead_letters(
             log, "videos", [b'{"file": "uploads/%d.mov", "height": 1080}' % (4711 + number)], reason
         )
-    pages.open(console, "/dead-letters?topic=videos", "no audio track")
+    pages.open(console, "/dead-letters?topic=videos&group=workers", "no audio track")
     shoot(pages, "console-dead-letters", "3 dead letters")
 
 
