@@ -129,7 +129,7 @@ class Operator:
         if second:
             result = self.site.run(second, self.site.run(first).stdout)
         else:  # Confirm the command, but never continue without a restore point.
-            result = self.site.run(first, "n\n" if re.search(" (alter|reset) ", first) else "y\nn\n")
+            result = self.site.run(first, "n\n" if " alter " in first else "y\nn\n")
         said = " ".join(result.output.split())
         print(f"$ {command}\n{result.output}")
         if result.exit_code == 0:

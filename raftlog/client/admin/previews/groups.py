@@ -116,7 +116,7 @@ def _stop_members(group: GroupRow | None) -> str:
     if group is None or not group.members:
         return ""
     members = format_count(len(group.members), "active member")
-    return f"The group has {members}. Stop its consumers first, because only they can commit offsets."
+    return f"The group {group.group_id!r} has {members}: stop its consumers, or it cannot be reset."
 
 
 def _effect_of(moves: list[Move], unit: str) -> str:
