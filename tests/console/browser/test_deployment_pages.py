@@ -50,7 +50,7 @@ def test_pages_show_a_users_text_as_text_and_link_to_groups(pages, cluster):
             .endswith("/queue?topic=videos&group=workers")
         )
         pages.find("tbody a", "a&b").click()
-        pages.wait_for("records behind", "main")
+        pages.wait_for("offsets behind", "main")
         assert pages.text("h1") == GROUP
         with pages.as_phone():
             for path in ("/deployments", "/deployments/embed"):
