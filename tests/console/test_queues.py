@@ -46,7 +46,7 @@ def test_dead_letters_are_counted_wherever_their_queue_is_shown(
         return [
             *(each["dead"] for each in [*queues, *readers]),
             writer.get("queue?topic=clips")["summary"]["dead"],
-            writer.get("overview")["dead"][0],
+            (writer.get("overview")["dead"] or [None])[0],
             len(writer.get("dead-letters?topic=clips")["rows"]),
         ]
 
