@@ -52,7 +52,7 @@ from raftlog.processing.planning.stages import PlannedStage, plan_stages, with_b
 from raftlog.processing.regrouping import Source
 from raftlog.processing.sources.task_source import source_for
 from raftlog.processing.state_lookup import AioStateTable, StateFormat
-from raftlog.processing.stateful_stage.topic import stored_watermarks
+from raftlog.processing.stateful_stage.progress_records import stored_watermarks
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.processing.workers.pipeline_handles import AioPipelineProcessing
 from raftlog.processing.workers.registry import registration_of

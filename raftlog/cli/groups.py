@@ -391,7 +391,7 @@ def _stored_late_records(log: Log, group: GroupDescription) -> LateRecords | Non
     """
     import asyncio
 
-    from raftlog.processing.stateful_stage.topic import stored_progress
+    from raftlog.processing.stateful_stage.progress_records import stored_progress
 
     if group.processor is None:
         # The rest of the description must appear even if the state cannot be read.

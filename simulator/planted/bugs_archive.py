@@ -22,7 +22,7 @@ ARCHIVING: Final = (
     Mutation(
         "replicas drop complete segments before these are in the archive",
         "raftlog.broker.partitions.partition_replica",
-        "min(self.compaction.droppable_index, self.archiving.archived_droppable_index)",
+        "min(self.compaction.files.droppable_index, self.archiving.archived_droppable_index)",
         "self.log.segments[-1].base_index - 1 if self.archiving.should_archive_segments else 0",
         ("store away",),
         _PROFILE,

@@ -24,7 +24,7 @@ _PROFILE: Final = {
 COMPACTION: Final = (
     Mutation(
         "replicas drop what the named volumes replace before they have these",
-        "raftlog.broker.partitions.compaction",
+        "raftlog.broker.partitions.volume_files",
         "        if not self._volumes.listed:\n            return 0\n        last = self._volumes.listed[-1]",
         "        if not self._partition.machine.volumes:\n            return 0\n"
         "        last = self._partition.machine.volumes[-1]",
@@ -34,7 +34,7 @@ COMPACTION: Final = (
     Mutation(
         "a log begins anew without the volumes below it",
         "raftlog.broker.partitions.partition_replica",
-        "return await self.compaction.prepare_snapshot(snapshot)",
+        "return await self.compaction.files.prepare_snapshot(snapshot)",
         "return True",
         ("fall behind",),
         _PROFILE,

@@ -68,7 +68,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state looks up the end before it fetches the offsets",
-        "stateful_stage.topic",
+        "stateful_stage.loading",
         "committed = await member.committed(views)\n        end = await self._end_of(index)",
         "end = await self._end_of(index)\n        committed = await member.committed(views)",
         only_stalls_at="sent",
@@ -98,7 +98,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "loading state stops at the last stable offset",
-        "stateful_stage.topic",
+        "stateful_stage.loading",
         "OffsetFinder(self._cluster, READ_UNCOMMITTED)\n        return await",
         "OffsetFinder(self._cluster)\n        return await",
     ),
@@ -150,7 +150,7 @@ PROCESSING: Final = (
     ),
     _in_state(
         "state whose offsets have expired restarts its source",
-        "stateful_stage.topic",
+        "stateful_stage.loading",
         "if committed is None or committed == stored.offset:",
         "if committed is None:\n"
         "            return msgspec.structs.replace(stored, offset=0)\n"

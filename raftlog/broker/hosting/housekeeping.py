@@ -102,7 +102,7 @@ async def follow_volumes(replicas: ReplicaTable, failures: BackgroundFailures) -
     while True:
         await asyncio.sleep(_INTERVAL_S)
         await _work_once(
-            replicas, lambda replica: replica.compaction.fetch_listed_volumes(), _FETCH, failures
+            replicas, lambda replica: replica.compaction.files.fetch_listed_volumes(), _FETCH, failures
         )
         await _work_once(
             replicas, lambda replica: replica.compaction.absent_segments.fetch_if_due(), _FETCH, failures

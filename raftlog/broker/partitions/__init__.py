@@ -3,7 +3,8 @@
 Start with ``partition_replica.py``, the replica of a partition that holds records. ``assigned_replica.py``
 contains what it shares with the replicas of internal topics. Its components (``compaction.py``,
 ``producer_admissions.py``, and those in ``broker.queues`` and ``broker.archiving.volumes``) depend only on
-its base class in ``record_replica.py``. ``retention.py`` decides which segments to delete.
+its base class in ``record_replica.py``. ``retention.py`` decides which segments to delete, and
+``expiry.py`` proposes that. ``volume_files.py`` fetches and replaces volumes.
 
 Terms used in this package:
 

@@ -9,7 +9,7 @@ tasks that some such queue has not finished, at their original offsets::
     after     │ 7 13                   │ ✓ ✓ 19 20 21 …
                 a volume                 segments
 
-This module decides what to rewrite, and ``broker/partitions/compaction.py`` does the work. A volume or
+This module decides what to rewrite, and ``broker/partitions/task_compaction.py`` does the work. A volume or
 segment is rewritten once a quarter of it can be removed. In total, at most three times its size is therefore
 written, and an unprocessed backlog is never rewritten. A daily sweep rewrites every file from which anything
 can be removed.

@@ -598,11 +598,13 @@ class RequestDispatcher:
         self._broker.spawn(_reply_with_bytes(reply, partial(self._broker.salvage.serve_segment, request)))
 
     def _describe_volumes(self, request: VolumesRequest, payload: memoryview, reply: Reply) -> None:
-        reply.ok(self._broker.replicas.partition_replica_by_id(request.replica_id).compaction.describe())
+        reply.ok(
+            self._broker.replicas.partition_replica_by_id(request.replica_id).compaction.files.describe()
+        )
 
     def _serve_volume(self, request: VolumeBytesRequest, payload: memoryview, reply: Reply) -> None:
         compaction = self._broker.replicas.partition_replica_by_id(request.replica_id).compaction
-        self._broker.spawn(_reply_with_bytes(reply, partial(compaction.serve_bytes, request)))
+        self._broker.spawn(_reply_with_bytes(reply, partial(compaction.files.serve_bytes, request)))
 
     # -- the archive -----------------------------------------------------------------------------------------
 

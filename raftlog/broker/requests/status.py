@@ -191,7 +191,7 @@ def _repair_status(broker: Broker, replica: Replica[Any]) -> _RepairStatus:
 
     # Only a leader converts files, so what a follower's guard has noted is out of date.
     if replica.is_serving:
-        guard = replica.compaction.loss_guard
+        guard = replica.compaction.files.loss_guard
         note = note or guard.note
         archive_faults = sorted(replica.archive_faults)
         if guard.blocked:

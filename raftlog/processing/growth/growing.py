@@ -31,7 +31,8 @@ from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.net.rpc import GroupRow, TopicRow
 from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
 from raftlog.processing.growth.mover import Mover, Stopped
-from raftlog.processing.stateful_stage.topic import STATE_CONFIG, sources_of_state
+from raftlog.processing.stateful_stage.progress_records import sources_of_state
+from raftlog.processing.stateful_stage.topic import STATE_CONFIG
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.util.commands import shell_command

@@ -29,7 +29,7 @@ from raftlog.processing.engine.function import FUNCTION
 from raftlog.processing.growth.cutting import cut_block_record, cut_entry
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
 from raftlog.processing.planning.internal_topics import Offsets, offsets_at
-from raftlog.processing.stateful_stage.topic import progress_by_partition, read_batches
+from raftlog.processing.stateful_stage.progress_records import progress_by_partition, read_batches
 from raftlog.processing.stored_state.layout import (
     GROWTH_FORMAT,
     MOVED_HEADER,

@@ -76,12 +76,12 @@ from raftlog.processing.planning.internal_topics import (
 )
 from raftlog.processing.planning.stage_start import Start, read_start
 from raftlog.processing.planning.stages import PlannedStage
-from raftlog.processing.stateful_stage.topic import (
-    StateTopic,
+from raftlog.processing.stateful_stage.progress_records import (
     sources_of_state,
     stored_partitioner,
     stored_progress,
 )
+from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state.rewind_marker import check_rewind_finished
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command

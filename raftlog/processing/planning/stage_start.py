@@ -22,7 +22,7 @@ from raftlog.errors import ConfigError
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.planning.internal_topics import Offsets, committed_in, offsets_at
-from raftlog.processing.stateful_stage.topic import read_batches, sources_of_state
+from raftlog.processing.stateful_stage.progress_records import read_batches, sources_of_state
 from raftlog.processing.stored_state.layout import WATERMARK_HEADER, Forwarded, is_watermark
 from raftlog.record.types import TopicPartition
 

@@ -25,7 +25,7 @@ from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.processing.engine.call import AHEAD_MS
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.stateful_stage.topic import read_batches, stored_progress
+from raftlog.processing.stateful_stage.progress_records import read_batches, stored_progress
 from raftlog.processing.stored_state.layout import BLOCKS_FORMAT, Progress, is_watermark
 from raftlog.record.types import Record, TopicPartition
 

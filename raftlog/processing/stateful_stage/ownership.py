@@ -28,6 +28,7 @@ from raftlog.processing.event_time.mirrored_inputs import Mirrors, Notes
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.group_reader import GroupReader
 from raftlog.processing.stateful_stage.key_check import KeyCheck
+from raftlog.processing.stateful_stage.loading import StateLoader
 from raftlog.processing.stateful_stage.peers import Peers
 from raftlog.processing.stateful_stage.table_rebuild import TableRebuilds
 from raftlog.processing.stateful_stage.topic import StateTopic
@@ -102,6 +103,7 @@ class OwnedPartitions:
         self._work = work
         self._calls = calls
         self._state_topic = topic
+        self._loader = StateLoader(cluster, work, topic)
         self._parts = parts
         self._note_revoked = on_revoked
         time = self._event_time = work.config.event_time
@@ -247,7 +249,7 @@ class OwnedPartitions:
         if self._work.until_end and not self._work.drains:
             await self._find_stops_of_plain_topics(index)
 
-        part = await self._state_topic.load(index, self._consumer._core.in_group.member)
+        part = await self._loader.load(index, self._consumer._core.in_group.member)
         ends = await self._find_ends([part])
         for source, (end, _, _) in ends.items():
             if end < source.offset:
@@ -293,7 +295,7 @@ class OwnedPartitions:
 
     def _seek(self, part: PartitionState) -> None:
         for source in part.inputs:
-            if self._state_topic.first_offsets.get(source.place) == source.offset:
+            if self._loader.first_offsets.get(source.place) == source.offset:
                 self._consumer._core.begin_at(source.place, source.offset)
             else:
                 self._consumer._core.seek(source.place, source.offset)

@@ -27,7 +27,7 @@ from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.group_reader import GroupReader
-from raftlog.processing.stateful_stage.topic import read_batches
+from raftlog.processing.stateful_stage.progress_records import read_batches
 from raftlog.processing.stored_state.layout import Progress
 from raftlog.record.types import TopicPartition
 

@@ -271,7 +271,7 @@ def test_a_topic_is_saved_whole_while_it_is_compacted(monkeypatch: pytest.Monkey
 
     async def both() -> None:
         async def compact_now() -> None:
-            async with replica.compaction.volumes_lock:
+            async with replica.compaction.files.volumes_lock:
                 await replica.compaction._compact([each for each in replica.log.segments if each.sealed][:1])
 
         running = asyncio.ensure_future(compact_now())
@@ -295,7 +295,7 @@ def test_a_delayed_compaction_rechecks_which_segments_remain(monkeypatch: pytest
     replica, node = host.leader, broker_name(host.leader_id or 0)
     host.wait(lambda: replica.host.archive is not None)
     host.cluster.run(seal(replica, 1), node=node)
-    changing, begun = replica.compaction.volumes_lock, list[Any]()
+    changing, begun = replica.compaction.files.volumes_lock, list[Any]()
 
     async def both() -> None:
         async with changing:

@@ -255,7 +255,7 @@ def test_retention_removes_old_keys_from_a_volume_with_new_ones() -> None:
     records = host.consume()
     assert not {b"old", b"older"} & {record.key for record in records}
     assert records[0].offset >= host.leader.machine.log_start > host.leader.log.volumes.listed[0].base_offset
-    host.wait(lambda: host.leader._deleted_markers[0] == host.leader._stored_starts)
+    host.wait(lambda: not host.leader._marker_count.is_outdated)
     found = host.consume()
     assert host.leader.committed_offset - host.leader.machine.log_start - host.leader.markers == len(found)
     assert host.leader.node.last_index < 350, "moving the log's start should take only a few entries"

@@ -9,7 +9,7 @@ import pytest
 from raftlog.broker.metadata import metadata_replica as metadata_module
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.metadata.metadata_spec import metadata_spec
-from raftlog.broker.partitions import partition_replica as partition_module
+from raftlog.broker.partitions import expiry
 from raftlog.broker.partitions.retention import Retention, last_index_below
 from raftlog.client.admin.topics import Admin
 from raftlog.client.producer.core import ProducerCore
@@ -187,7 +187,7 @@ def test_a_follower_that_was_down_during_retention_gets_a_snapshot() -> None:
 
 @pytest.mark.slow
 def test_idle_producers_are_forgotten_by_leader_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(partition_module, "EXPIRY_INTERVAL_MS", 40_000)
+    monkeypatch.setattr(expiry, "EXPIRY_INTERVAL_MS", 40_000)
     host = Host(6, producer_expiry_ms=20_000)
     host.produce(3)
     host.loop.run_for(10.0)

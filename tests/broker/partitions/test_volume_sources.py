@@ -6,7 +6,7 @@ import random
 from types import SimpleNamespace
 from typing import Any
 
-from raftlog.broker.partitions.compaction import PartitionCompaction
+from raftlog.broker.partitions.volume_files import VolumeFiles
 from raftlog.errors import ConnectionLost
 from raftlog.net.rpc_repair import VolumeBytesResponse, VolumesRequest, VolumesResponse
 from raftlog.storage.volumes.check import check_volume
@@ -58,7 +58,7 @@ def test_a_broker_that_is_down_does_not_keep_a_replica_from_asking_the_next_one(
             host=SimpleNamespace(broker_id=1, router=Peers(intact)),
             name="orders/0",
         )
-        await PartitionCompaction(replica, propose=None, store_copies=None).fetch_listed_volumes()
+        await VolumeFiles(replica, propose=None, store_copies=None).fetch_listed_volumes()
         assert not damaged.log.volumes.needs_volumes
         await check_volume(damaged.disk, path)
         await damaged.store.close()

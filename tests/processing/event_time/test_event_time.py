@@ -11,6 +11,7 @@ from raftlog.errors import ConfigError, InvalidRecord, StateMismatch
 from raftlog.model.stateful import FOREVER
 from raftlog.processing.engine.function import KeyedFunction
 from raftlog.processing.planning.arguments import describe_work
+from raftlog.processing.stateful_stage.loading import StateLoader
 from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.store import Store
@@ -434,7 +435,7 @@ def test_a_partition_without_timers_does_not_change_its_clock_alone(stages):
         work = describe_work("in", "out", "g", expire, None, {"state": State()})
         topic = StateTopic(log._connected(), work, KeyedFunction(expire, State(), skips_late=False))
         await topic.open()
-        await topic._check_timers(await topic.last_progress(0), Store())
+        await StateLoader(log._connected(), work, topic)._check_timers(await topic.last_progress(0), Store())
 
     stages.write(at(0), partition=1)
     stages.process(expire, state=State(), event_time=ON_TIME)

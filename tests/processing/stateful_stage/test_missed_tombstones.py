@@ -11,7 +11,7 @@ import pytest
 import raftlog
 from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RequestTimeout, TransactionAborted
-from raftlog.processing.stateful_stage import table_rebuild, topic
+from raftlog.processing.stateful_stage import progress_records, table_rebuild
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.storage.config import StorageConfig
 from tests.client.tombstone_kit import CONFIG, TOPIC, TombstoneWorld, warnings_in
@@ -244,10 +244,12 @@ def test_a_worker_that_compaction_overtakes_loads_its_state_again(monkeypatch, c
     )  # keeps the tombstone out of the prefetched data
     for key, value in (b"gone", b"old"), (b"a", large), (b"b", large), (b"c", large), (b"gone", None):
         run(key, value)
-    read_batches, resumed = topic.read_batches, asyncio.Event()
-    monkeypatch.setattr(topic, "read_batches", stall)
+    read_batches, resumed = progress_records.read_batches, asyncio.Event()
+    monkeypatch.setattr(progress_records, "read_batches", stall)
     monkeypatch.setattr(
-        topic, "ConsumerConfig", partial(ConsumerConfig, prefetch_bytes=64 << 10, partition_fetch_bytes=1024)
+        progress_records,
+        "ConsumerConfig",
+        partial(ConsumerConfig, prefetch_bytes=64 << 10, partition_fetch_bytes=1024),
     )
     world.send("orders", b"new", key=b"gone")
     process(world, "orders", swap, state=raftlog.State())

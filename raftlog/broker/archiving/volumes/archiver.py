@@ -124,7 +124,7 @@ class PartitionArchiving:
         """The highest log index that archiving allows this replica to delete from its disk.
 
         This is only one of two limits, so ``_NO_LIMIT`` does not allow any deletion by itself. The other,
-        ``compaction.droppable_index``, keeps each entry until a volume file has its records.
+        ``compaction.files.droppable_index``, keeps each entry until a volume file has its records.
         """
         self._last_segment_position = 0, 0
         """The base index and size of the active segment when :meth:`grows_fast` was last called."""
@@ -273,7 +273,7 @@ class PartitionArchiving:
         if self.should_archive_segments:
             await self._end_large_segment()
 
-        if self._compaction.is_running:
+        if self._compaction.files.is_running:
             return  # waiting for the compaction would delay other partitions
         if self.should_archive_segments:
             await self._upload_sealed_segments(archive)
@@ -305,7 +305,7 @@ class PartitionArchiving:
         # Check the local log first, because asking all replicas for their log start takes requests.
         if oldest_marker < self._log.start_offset:
             self._next_forget_ms = now_ms + _FORGET_INTERVAL_MS
-            offset = await self._compaction.find_lowest_log_start()
+            offset = await self._compaction.files.find_lowest_log_start()
             if oldest_marker < offset:
                 self._propose(partition.check_leading(), ForgetAborted(offset))
 
@@ -363,7 +363,7 @@ class PartitionArchiving:
         """Upload the next sealed segments to the archive, and return whether there were any."""
         partition = self._partition
         # The lock excludes other work that builds or replaces this partition's volume files.
-        async with self._compaction.volumes_lock:
+        async with self._compaction.files.volumes_lock:
             # Check leadership only, and not free disk space: archiving must continue on a full disk, because
             # it frees space.
             staged = partition.check_leading()
@@ -373,7 +373,7 @@ class PartitionArchiving:
             start_offset = staged.volumes[-1].end_offset if staged.volumes else 0
             # A segment may have damaged entries that readers skip, and a volume file would omit those for
             # good. The guard raises Busy while such entries may still become readable again.
-            async with self._compaction.loss_guard.converting(segments):
+            async with self._compaction.files.loss_guard.converting(segments):
                 copies = await self._log.volumes.copy_for_archive(
                     segments,
                     aborted=partition.machine.aborted_in(segments[0].base_offset, segments[-1].end_offset),

@@ -50,7 +50,7 @@ async def bundle_old_volumes(
     files = partition.log.volumes
     config = partition.log.config
 
-    async with compaction.volumes_lock:
+    async with compaction.files.volumes_lock:
         staged = partition.check_leading()
         term = partition.node.term
         volumes = staged.volumes
@@ -73,7 +73,7 @@ async def bundle_old_volumes(
             # leader may have changed the list during the uploads above, and this commit would overwrite that
             # change.
             if bundles and partition.node.term == term:
-                await compaction.commit_volumes((*shorter, *volumes[end:]))
+                await compaction.files.commit_volumes((*shorter, *volumes[end:]))
         finally:
             # Delete the newly written bundle files if the commit did not happen. The call is also safe after
             # a successful commit, because ``remove`` skips the files that the replica is using.

@@ -168,13 +168,13 @@ def test_every_copy_is_read_again_before_records_are_deleted(host: Host, peer: s
     fail_reads(host)
     meet_fault(host)
     leader, other = host.leader, host.followers()[0]
-    host.cluster.run(leader.compaction.volumes_lock.acquire(), node=broker_name(host.leader_id))
+    host.cluster.run(leader.compaction.files.volumes_lock.acquire(), node=broker_name(host.leader_id))
     accept(host)
     assert leader.log.missing_ranges() == [(4, 6)]
     if peer == "is down":
         host.cluster.kill_broker(other)
     host.cluster.disks[other].end_read_errors()
-    host.loop.call_soon(leader.compaction.volumes_lock.release)
+    host.loop.call_soon(leader.compaction.files.volumes_lock.release)
     host.loop.run_for(20.0)
     assert not any(each.is_lost for each in leader.log.volumes.listed)
     if peer == "is down":
