@@ -33,7 +33,7 @@ from kio.schema.produce.v13.request import PartitionProduceData, ProduceRequest,
 from kio.serial import entity_reader, entity_writer
 
 from raftlog import Log
-from raftlog.net import rpc
+from raftlog.net import rpc_metadata, rpc_records
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import real_runtime
@@ -211,7 +211,9 @@ class _NativeSender(Sender):
     def __init__(self, connection: RpcConnection, topic_id: bytes, partition: int, batches: _Batches) -> None:
         super().__init__()
         self.transport = connection
-        self._request = rpc.ProduceRequest([rpc.ProducePartition(topic_id, partition)], counted=True)
+        self._request = rpc_records.ProduceRequest(
+            [rpc_records.ProducePartition(topic_id, partition)], counted=True
+        )
         self._batches = batches
 
     def write_request(self) -> None:
@@ -230,7 +232,7 @@ def native_port(log: Log, topic: str) -> Connect:
     async def connect(partition: int) -> Sender:
         host, _, port = addresses[found.partitions[partition].leader].rpartition(":")
         connection = await RpcConnection.open(real_runtime(), host, int(port), identity, bootstrap.secret)
-        producer, _ = await connection.call(rpc.InitProducerRequest(), timeout=TIMEOUT_S)
+        producer, _ = await connection.call(rpc_metadata.InitProducerRequest(), timeout=TIMEOUT_S)
         batches = _Batches([VALUE], producer.producer_id, producer.epoch)
         return _NativeSender(connection, bytes.fromhex(found.topic_id), partition, batches)
 

@@ -57,7 +57,9 @@ from raftlog.client.work.dead_letters import DeadLetterTopics, dead_letter_topic
 from raftlog.errors import UnstableOffsets
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import ignore_exception
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_queues import RUNNING
+from raftlog.net.rpc_records import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     READ_COMMITTED,
@@ -67,9 +69,7 @@ from raftlog.net.rpc import (
     FetchPartition,
     FetchRequest,
     FetchResponse,
-    GroupOffset,
 )
-from raftlog.net.rpc_queues import RUNNING
 from raftlog.net.rpc_transactions import OpenTransactionsRequest
 from raftlog.processing.state_lookup import window_results
 from raftlog.queues.dead_letter_admin import DeadLetter, DeadLetterAdmin, LetterOutcome

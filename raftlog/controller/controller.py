@@ -41,7 +41,8 @@ from raftlog.controller.reconcile import (
 from raftlog.controller.room import DiskWatch
 from raftlog.controller.sampling import ClusterView, log_changes
 from raftlog.errors import RaftlogError, StaleController
-from raftlog.net.rpc import FormerDataRow, MetadataCommandRequest, RemovedFolderRow, StartObstacle
+from raftlog.net.rpc_metadata import MetadataCommandRequest
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import (
     AlterPartition,

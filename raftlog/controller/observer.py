@@ -12,8 +12,9 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.sizing import Load
 from raftlog.controller.work_tracker import WorkTracker
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import FormerDataRow, MetadataRequest, RemovedFolderRow, StartObstacle
 from raftlog.net.rpc_cluster import ImageRequest, ImageResponse, ReportRequest, ReportResponse
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.raft.types import Entry
 from raftlog.state.metadata import MetadataState
 

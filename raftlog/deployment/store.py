@@ -9,7 +9,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.controller.observer import Observer
 from raftlog.deployment.declaration import Declaration, decode, encode
 from raftlog.errors import Busy
-from raftlog.net.rpc import MetadataCommandRequest
+from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.state.metadata_commands import CODEC, SetDeployment
 
 _TIMEOUT_S: Final = 10.0

@@ -13,7 +13,7 @@ from raftlog.kafka.controller import change_metadata, check_collision, wait_for_
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.permissions import creation_denial
 from raftlog.kafka.session import Session
-from raftlog.net.rpc import CreateTopicRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest
 
 _TIMEOUT_S: Final = 10.0
 _CONCURRENCY_MAX: Final = 10

@@ -23,7 +23,7 @@ from raftlog.kafka.metadata import missing_topic_error
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.settings import BROKER, GROUP, TOPIC
-from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
+from raftlog.net.rpc_status import BrokerStatusRequest, ReplicaRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command

@@ -47,7 +47,7 @@ from raftlog.kafka.items import serve_distinct
 from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import reject_if_share_group
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment, Member
 from raftlog.util.futures import settle

@@ -14,14 +14,9 @@ import msgspec
 from raftlog.broker.replication.leader_router import METADATA_LOG, is_retriable
 from raftlog.errors import InvalidTopic, RaftlogError, RequestTimeout
 from raftlog.kafka.session import Session
-from raftlog.net.rpc import (
-    OFFSET_EARLIEST,
-    CreateTopicRequest,
-    ListOffsetsRequest,
-    OffsetQuery,
-    Request,
-    Struct,
-)
+from raftlog.net.rpc import Request, Struct
+from raftlog.net.rpc_metadata import CreateTopicRequest
+from raftlog.net.rpc_records import OFFSET_EARLIEST, ListOffsetsRequest, OffsetQuery
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.metadata_commands import Command
 

@@ -27,7 +27,7 @@ from raftlog.errors import (
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.session import Session
-from raftlog.net.rpc import LEAVE_EPOCH
+from raftlog.net.rpc_groups import LEAVE_EPOCH
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.transactions import Target
 

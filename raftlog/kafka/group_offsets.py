@@ -31,7 +31,8 @@ from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import reject_if_share_group
 from raftlog.kafka.transaction_errors import rejected_offsets_error
-from raftlog.net.rpc import LEAVE_EPOCH, POINT_IF_POSSIBLE, DeleteOffsetsRequest, GroupOffset
+from raftlog.net.rpc import POINT_IF_POSSIBLE
+from raftlog.net.rpc_groups import LEAVE_EPOCH, DeleteOffsetsRequest, GroupOffset
 from raftlog.net.rpc_points import SavePointRequest
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.security.acls import Operation, Resource

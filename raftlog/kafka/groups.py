@@ -34,7 +34,7 @@ from raftlog.kafka.share_queues import (
     list_share_groups,
     reject_if_share_group,
 )
-from raftlog.net.rpc import DeleteGroupRequest
+from raftlog.net.rpc_groups import DeleteGroupRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.groups import Assignment, Group
 

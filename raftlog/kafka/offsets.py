@@ -19,7 +19,7 @@ from raftlog.kafka.entities import response_to
 from raftlog.kafka.partitions import UNKNOWN_EPOCH, check_epoch, consumer_error_code, find_replica
 from raftlog.kafka.permissions import topic_denials
 from raftlog.kafka.session import Session
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.security.acls import Operation, Resource
 
 _OFFSET_GREATEST_TIME: Final = -3

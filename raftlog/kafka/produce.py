@@ -43,7 +43,7 @@ from raftlog.kafka.producer_ids import should_retry_rejected_batch
 from raftlog.kafka.session import Session
 from raftlog.kafka.transaction_errors import rejected_batch_error
 from raftlog.kafka.write_permits import WritePermits
-from raftlog.net.rpc import Produced
+from raftlog.net.rpc_records import Produced
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.raft.types import Role
 from raftlog.record.batch import (

@@ -20,7 +20,7 @@ import msgspec
 
 from raftlog.errors import ProtocolError, RaftlogError
 from raftlog.kafka.lengths import ELEMENTS_MAX, UnknownTags, raise_too_many_elements, read_length, skip_tags
-from raftlog.net.rpc import Produced
+from raftlog.net.rpc_records import Produced
 from raftlog.record.frame import Buffer
 
 FLEXIBLE_VERSION: Final = 9

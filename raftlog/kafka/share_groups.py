@@ -29,7 +29,8 @@ from raftlog.kafka.permissions import authorized_operations
 from raftlog.kafka.session import Session
 from raftlog.kafka.share_queues import ask_leader, delete_queues, find_queues, find_share_coordinator
 from raftlog.kafka.share_sessions import check_member
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, POINT_IF_POSSIBLE
+from raftlog.net.rpc import POINT_IF_POSSIBLE
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.net.rpc_queues import MOVE, AlterQueueRequest, QueueRow
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic

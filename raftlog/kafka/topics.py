@@ -32,15 +32,9 @@ from raftlog.kafka.partitions import find_replica, find_topic_id, partition_erro
 from raftlog.kafka.permissions import creation_denial, name_of, topic_denial, topic_denials
 from raftlog.kafka.session import Session
 from raftlog.kafka.settings import new_topic_config_rows
-from raftlog.net.rpc import (
-    OFFSET_EARLIEST,
-    OFFSET_LATEST,
-    CreateTopicRequest,
-    DeleteTopicRequest,
-    ListOffsetsRequest,
-    OffsetQuery,
-)
 from raftlog.net.rpc_cluster import AlterTopicRequest, DeleteRecordsRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest, DeleteTopicRequest
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, ListOffsetsRequest, OffsetQuery
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command

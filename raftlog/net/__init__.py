@@ -2,7 +2,7 @@
 
 Nothing here depends on Raft, storage or brokers. Begin reading at ``frames`` (how a byte stream is split into
 messages), then ``handshake`` (authentication), ``stream`` (the code that both ends share), ``server`` and
-``connection`` (the two ends). ``rpc`` and the ``rpc_*`` modules define requests and responses, and
+``connection`` (the two ends). The ``rpc_*`` modules define requests and responses, based on ``rpc``, and
 ``catalogue`` lists them by number. ``network`` is the interface to the operating system, which tests
 simulate. ``tunnel`` carries a connection inside actor calls, for clients that cannot reach a broker's port.
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftlog.net import rpc, rpc_processors, rpc_queues, rpc_transactions
+from raftlog.net import rpc_groups, rpc_processors, rpc_queues, rpc_records, rpc_transactions
 
 ACTIVE_S: Final = 60.0
 """How long a client counts as active after it has last produced or consumed."""
@@ -17,11 +17,11 @@ ACTIVE_S: Final = 60.0
 WORK_APIS: Final = frozenset(
     request.api
     for request in (
-        rpc.ProduceRequest,
-        rpc.FetchRequest,
-        rpc.GroupHeartbeatRequest,
-        rpc.OffsetCommitRequest,
-        rpc.StageOffsetsRequest,
+        rpc_records.ProduceRequest,
+        rpc_records.FetchRequest,
+        rpc_groups.GroupHeartbeatRequest,
+        rpc_groups.OffsetCommitRequest,
+        rpc_groups.StageOffsetsRequest,
         rpc_processors.ReportWorkerRequest,
         rpc_queues.TakeTasksRequest,
         rpc_queues.SettleTasksRequest,

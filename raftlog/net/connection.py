@@ -29,7 +29,8 @@ from raftlog.net.handshake import (
     encode_handshake_frame,
 )
 from raftlog.net.network import Runtime, ignore_exception
-from raftlog.net.rpc import OneWay, Request
+from raftlog.net.rpc import Request
+from raftlog.net.rpc_peers import OneWay
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ClientTls, is_encrypted
 from raftlog.security.credentials import ClientLogin, Credentials

@@ -9,16 +9,9 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.net.rpc import (
-    POINT_IF_POSSIBLE,
-    BrokerRow,
-    FormerDataRow,
-    PointWanted,
-    RemovedFolderRow,
-    Request,
-    StartObstacle,
-    Struct,
-)
+from raftlog.net.rpc import POINT_IF_POSSIBLE, PointWanted, Request, Struct
+from raftlog.net.rpc_metadata import BrokerRow
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 
 
 class ImageResponse(Struct, frozen=True):

@@ -9,7 +9,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftlog.model.restores import Restore
-from raftlog.net.rpc import CreateTopicRequest, Empty, GroupOffset, Request, Struct
+from raftlog.net.rpc import Empty, Request, Struct
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_metadata import CreateTopicRequest
 
 RESTORED_BATCHES_MAX: Final = 256
 """The number of batches that one request may carry."""

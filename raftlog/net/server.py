@@ -42,8 +42,9 @@ from raftlog.net.handshake import (
 from raftlog.net.network import Listener, Runtime
 from raftlog.net.read_pauses import OVER_BROKER_BUDGET, OVER_CONNECTION_BUDGET, RESPONSES_UNREAD, ReadPauses
 from raftlog.net.read_permits import ReadPermits
-from raftlog.net.rpc import HEADER_BYTES_MAX, ProduceRequest, Request, Struct, WireError
+from raftlog.net.rpc import HEADER_BYTES_MAX, Request, Struct, WireError
 from raftlog.net.rpc_queues import SettleTasksRequest
+from raftlog.net.rpc_records import ProduceRequest
 from raftlog.net.stream import FrameStream, Limits, logger
 from raftlog.net.tls import ServerTls, is_encrypted, is_private
 from raftlog.security.client_quotas import FETCHED, LOOP_TIME, PRODUCED, ClientQuotas

@@ -14,7 +14,6 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import InvalidTopic, OffsetOutOfRange
 from raftlog.model.runs import Runs
 from raftlog.model.task_records import ID_HEADER, is_for_another_group
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.net.rpc_queues import (
     FINISHED,
     NO_WORKER,
@@ -27,6 +26,7 @@ from raftlog.net.rpc_queues import (
     SettleTasksRequest,
     TaskRow,
 )
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.batch import TRANSACTIONAL, iter_batches
 from raftlog.record.codec import decode_batch
 from raftlog.record.types import Record

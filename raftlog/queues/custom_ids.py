@@ -20,8 +20,8 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.errors import ConfigError, RequestTimeout
 from raftlog.model.id_checksums import CHECKSUM_PATTERN
 from raftlog.model.task_records import CALLER_ID_EPOCH, ID_HEADER, TOKEN_PATTERN, Headers
-from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_queues import FindTaskRequest, FindTaskResponse
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.queues.task import TaskId
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.partitioner import DefaultPartitioner

@@ -44,8 +44,8 @@ from raftlog.model.task_records import (
     result_label,
     token_of,
 )
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import FINISHED, TaskRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import iter_batches
 from raftlog.record.codec import decode_batch

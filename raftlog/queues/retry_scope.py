@@ -19,7 +19,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.work.retries import is_listed
 from raftlog.errors import ConfigError
 from raftlog.model.task_records import ONLY_FOR_HEADER, only_for
-from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
+from raftlog.net.rpc_groups import DescribeGroupsRequest, GroupRow
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from raftlog.queues.browsing import current_topic, describe_at_leader
 from raftlog.queues.default_group import is_in_use

@@ -8,7 +8,7 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.errors import ConfigError
 from raftlog.model.schedule import NAME_HEADER, PARTITION, TIME_HEADER
-from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_LATEST
 from raftlog.queues.browsing import current_topic
 from raftlog.queues.core import PUT_SETTINGS
 from raftlog.queues.task_ids import load_task_ids

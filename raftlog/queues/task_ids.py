@@ -33,7 +33,7 @@ from raftlog.errors import (
 )
 from raftlog.model.id_checksums import checksum_of, ids_of_range
 from raftlog.model.task_records import Headers, token_of
-from raftlog.net.rpc import OFFSET_ID_CHECKSUMS, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_records import OFFSET_ID_CHECKSUMS, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.queues.results import unknown_task
 from raftlog.queues.task import TaskId
 from raftlog.record.batch import ATTRIBUTES_AT, TIMESTAMP_TYPE, iter_batches

@@ -16,7 +16,7 @@ from raftlog.client.cluster.outages import inherits_deadline, no_deadline
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import Closed, RaftlogError
 from raftlog.model.task_records import due_ms
-from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_LATEST
 from raftlog.queues.browsing import QueuePartition
 from raftlog.queues.context import QueueContext
 from raftlog.queues.core import QueueCore

@@ -14,7 +14,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import ArchiveUnavailable, DamagedData
 from raftlog.model.pipeline_layout import pipeline_of
-from raftlog.net.rpc import CreateTopicRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest
 from raftlog.net.rpc_restores import RESTORED_BATCHES_MAX, RestoreBatchesRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import encode_batch

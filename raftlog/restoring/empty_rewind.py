@@ -35,7 +35,8 @@ from raftlog.model.pipeline_layout import (
     state_topic_of,
 )
 from raftlog.model.stateful import FOREVER
-from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST
+from raftlog.net.rpc import NO_POINT
+from raftlog.net.rpc_records import OFFSET_EARLIEST
 from raftlog.processing.growth.marker import describe, move_in
 from raftlog.processing.planning.internal_topics import Offsets, first_block, has_records, offsets_at
 from raftlog.processing.stored_state.rewind_marker import rewind_marker, unfinished_rewind

@@ -10,7 +10,7 @@ from typing import Final
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import ConfigError, ConnectionLost, PermissionDenied
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.planning.internal_topics import offsets_at
 from raftlog.queues.dead_letter_admin import DeadLetterAdmin
 from raftlog.record.batch import BatchHeader, iter_batches

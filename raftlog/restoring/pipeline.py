@@ -28,7 +28,8 @@ from raftlog.errors import (
 from raftlog.model.pipeline_layout import PipelineLayout, state_topic_of
 from raftlog.model.restores import Restore
 from raftlog.model.state_records import REPLAY_EFFECTS
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, CreateTopicRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, copy_records, in_parallel
 from raftlog.restoring.positions import Lineage

@@ -20,7 +20,8 @@ from raftlog.errors import DataNotFound, OffsetOutOfRange, StateMismatch, Unknow
 from raftlog.model.pipeline_layout import state_topic_of
 from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.model.table_findings import TABLE_RANGE, TABLES_PREFIX, parse_former_ids, with_former_ids
-from raftlog.net.rpc import READ_UNCOMMITTED, GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import READ_UNCOMMITTED
 from raftlog.processing.stateful_stage.progress_records import last_progress_record
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, InputProgress, Progress
 from raftlog.record.types import Record, TopicPartition

@@ -36,7 +36,7 @@ from raftlog.errors import (
 from raftlog.model.pipeline_layout import pipeline_of_stage, state_topic_of
 from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.model.table_findings import TABLES_PREFIX
-from raftlog.net.rpc import GroupOffset, MemberRow
+from raftlog.net.rpc_groups import GroupOffset, MemberRow
 from raftlog.processing.growth.marker import describe
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.types import TopicPartition

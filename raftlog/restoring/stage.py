@@ -17,7 +17,8 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
 from raftlog.model.pipeline_layout import state_topic_of
 from raftlog.model.table_findings import TABLES_PREFIX
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.codec import encode_batch
 from raftlog.record.types import TopicPartition

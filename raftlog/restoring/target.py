@@ -16,7 +16,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.errors import GroupNotEmpty
 from raftlog.model.restores import Restore
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_groups, rpc_metadata
 from raftlog.net.rpc_restores import (
     BeginRestoreRequest,
     DescribeRestoresRequest,
@@ -48,7 +48,7 @@ class Target:
     def __init__(self, cluster: ClusterClient) -> None:
         self.cluster: Final = cluster
         self.admin: Final = AllMethods(cluster)
-        self.topics: dict[str, rpc.TopicRow] = {}
+        self.topics: dict[str, rpc_metadata.TopicRow] = {}
         self.restores: dict[str, Restore] = {}
         self.brokers = 0
         self.serves_kafka = False
@@ -98,7 +98,7 @@ class Target:
         restore = self.restores.get(name)
         return None if restore is None or restore.is_complete else restore
 
-    async def begin(self, topics: list[tuple[rpc.CreateTopicRequest, Restore]]) -> None:
+    async def begin(self, topics: list[tuple[rpc_metadata.CreateTopicRequest, Restore]]) -> None:
         """Create the topics to restore into, replacing any with the same names. Clients cannot use them until
         :meth:`finish` is called.
         """
@@ -155,12 +155,12 @@ class Target:
 
     async def offsets(
         self, group: str, keys: Sequence[tuple[bytes, int]] | None = None
-    ) -> dict[tuple[bytes, int], rpc.GroupOffset]:
+    ) -> dict[tuple[bytes, int], rpc_groups.GroupOffset]:
         """Return a group's committed offsets, including those in deleted topics.
 
         The request waits for any open transaction that may change them.
         """
-        response = await self._call_group(group, rpc.OffsetFetchRequest, group, keys)
+        response = await self._call_group(group, rpc_groups.OffsetFetchRequest, group, keys)
         return {(row.topic_id, row.partition): row for row in response.offsets}
 
     async def recent_offsets(self, group: str) -> dict[tuple[bytes, int], int]:
@@ -172,15 +172,24 @@ class Target:
             else {(committed.topic_id, committed.partition): committed.offset for committed in row.offsets}
         )
 
-    async def restore_offsets(self, group: str, offsets: list[rpc.GroupOffset], *, is_native: bool) -> None:
+    async def restore_offsets(
+        self, group: str, offsets: list[rpc_groups.GroupOffset], *, is_native: bool
+    ) -> None:
         """Commit a group's offsets in a topic that is still being restored."""
         await self._call_group(group, RestoreOffsetsRequest, group, offsets, is_native)
 
-    async def replace_offsets(self, group: str, offsets: list[rpc.GroupOffset]) -> None:
+    async def replace_offsets(self, group: str, offsets: list[rpc_groups.GroupOffset]) -> None:
         """Commit these offsets, and delete the group's other offsets in existing topics. Raise GroupNotEmpty
         if the group has members.
         """
-        await self._call_group(group, rpc.OffsetCommitRequest, group, rpc.NO_MEMBER, rpc.LEAVE_EPOCH, offsets)
+        await self._call_group(
+            group,
+            rpc_groups.OffsetCommitRequest,
+            group,
+            rpc_groups.NO_MEMBER,
+            rpc_groups.LEAVE_EPOCH,
+            offsets,
+        )
 
         existing_ids = {row.topic_id for row in self.topics.values()}
         kept = {(row.topic_id, row.partition) for row in offsets}
@@ -190,7 +199,7 @@ class Target:
             if topic_id in existing_ids and (topic_id, index) not in kept
         ]
         if others:
-            await self._call_group(group, rpc.DeleteOffsetsRequest, group, others)
+            await self._call_group(group, rpc_groups.DeleteOffsetsRequest, group, others)
 
 
 def _hold_prefix(user: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftlog import aio
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.client.admin.health import judge
-from raftlog.net.rpc import RELUCTANCE_RELAPSE
+from raftlog.net.rpc_peers import RELUCTANCE_RELAPSE
 from raftlog.storage.disk_watchdog import RELAPSE_S
 from simulator.checks.observed_state import Violation
 from simulator.environment.loop import ConditionTimeout, NoProgress

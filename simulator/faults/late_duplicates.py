@@ -29,15 +29,14 @@ from raftlog.broker.requests.produce import split_batches
 from raftlog.errors import RaftlogError, from_wire
 from raftlog.net.connection import Answered, RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     GroupHeartbeatRequest,
     OffsetCommitRequest,
-    ProduceRequest,
-    ProduceResponse,
     StageOffsetsRequest,
 )
+from raftlog.net.rpc_records import ProduceRequest, ProduceResponse
 from raftlog.net.rpc_transactions import (
     EndTransactionRequest,
     EnlistRequest,

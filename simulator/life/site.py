@@ -28,7 +28,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.controller.reconcile import Policy
 from raftlog.errors import ConnectionLost, RaftlogError, RequestTimeout
-from raftlog.net.rpc import MetadataCommandRequest
+from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.storage.identity import Identity, load_identity

@@ -15,14 +15,14 @@ PERMISSIONS: Final = (
     _planted(
         "users may delete any topic",
         "raftlog.broker.requests.permissions",
-        "rpc.DeleteTopicRequest: Needs(topic(DELETE)),",
-        "rpc.DeleteTopicRequest: Needs(),",
+        "rpc_metadata.DeleteTopicRequest: Needs(topic(DELETE)),",
+        "rpc_metadata.DeleteTopicRequest: Needs(),",
     ),
     _planted(
         "users may write to every partition",
         "raftlog.broker.requests.permissions",
-        "rpc.ProduceRequest: PerPartition(WRITE),",
-        "rpc.ProduceRequest: Needs(),",
+        "rpc_records.ProduceRequest: PerPartition(WRITE),",
+        "rpc_records.ProduceRequest: Needs(),",
     ),
     _planted(
         "batches without an acknowledgement need no permission",

@@ -27,7 +27,7 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.producer.aio_producer import Producer, Transaction
 from raftlog.config import Semantics
 from raftlog.errors import CommitInDoubt, RaftlogError, TransactionAborted
-from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_COMMITTED
 from raftlog.record.types import Record, TopicPartition
 from raftlog.state.groups import Key
 from raftlog.state.transactions import Phase

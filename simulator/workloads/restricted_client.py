@@ -22,7 +22,7 @@ from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, partition_of
 from raftlog.errors import ConnectionLost, PermissionDenied, RaftlogError
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_groups, rpc_metadata, rpc_records, rpc_status
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
@@ -53,16 +53,16 @@ _CALL_S: Final = 0.5
 _ONE_WAY_CHANCE: Final = 0.03
 _NUMBERS: Final = (0, 0, 0, 0, 1, 1, -1, -2, 9_000)
 _LISTS: Final = (
-    rpc.BrokerStatusRequest,
+    rpc_status.BrokerStatusRequest,
     CountDeadLettersRequest,
-    rpc.DescribeGroupsRequest,
+    rpc_groups.DescribeGroupsRequest,
     DescribeQueuesRequest,
     DescribeTransactionsRequest,
-    rpc.FetchRequest,
+    rpc_records.FetchRequest,
     GroupStatusRequest,
-    rpc.ListOffsetsRequest,
-    rpc.MetadataRequest,
-    rpc.ProduceRequest,
+    rpc_records.ListOffsetsRequest,
+    rpc_metadata.MetadataRequest,
+    rpc_records.ProduceRequest,
 )
 """The requests that get a response rather than PermissionDenied. The response is empty, or has an error for
 each partition."""
@@ -236,7 +236,7 @@ class RestrictedClient:
     def _with_records(self, message: Any, there: _Things) -> tuple[Any, Sequence[bytes]]:
         """Return the message and its payload. A produce request gets one batch per partition, which is
         recorded in the history as failed."""
-        if not isinstance(message, rpc.ProduceRequest):
+        if not isinstance(message, rpc_records.ProduceRequest):
             return message, ()
         batches = []
         for each in message.partitions:
@@ -327,7 +327,7 @@ def _leaves(answer: Any) -> Iterator[Any]:
     """Yield the strings and ids in a response. Skip errors, which only repeat names from the request."""
     if isinstance(answer, rpc.WireError):
         return
-    if isinstance(answer, rpc.MetadataResponse):
+    if isinstance(answer, rpc_metadata.MetadataResponse):
         answer = msgspec.structs.replace(answer, refused={})
     if isinstance(answer, msgspec.Struct):
         answer = msgspec.structs.astuple(answer)

@@ -13,16 +13,15 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import (
-    CreateTopicRequest,
+from raftlog.net.rpc import Request, Struct
+from raftlog.net.rpc_metadata import CreateTopicRequest
+from raftlog.net.rpc_records import (
     FetchPartition,
     FetchRequest,
     FetchResponse,
     ProducePartition,
     ProduceRequest,
     ProduceResponse,
-    Request,
-    Struct,
 )
 from raftlog.record.codec import decode_batch, encode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames

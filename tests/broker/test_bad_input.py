@@ -42,13 +42,9 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import FRAME_BYTES_MAX, PREFIX, Kind
 from raftlog.net.handshake import HANDSHAKE_VERSION, Handshake, LocalIdentity
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import (
-    RPC_VERSION_MAX,
-    MetadataRequest,
-    ProducePartition,
-    ProduceRequest,
-    ProduceResponse,
-)
+from raftlog.net.rpc import RPC_VERSION_MAX
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest, ProduceResponse
 from raftlog.record.batch import ATTRIBUTES_AT
 from raftlog.testing.local_cluster import LocalCluster
 from tests.broker.broker_kit import batch, create_request

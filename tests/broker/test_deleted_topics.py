@@ -10,7 +10,7 @@ import pytest
 from raftlog.client.admin.topics import Admin
 from raftlog.errors import Busy, RaftlogError, RequestTimeout
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
 

@@ -9,18 +9,17 @@ from typing import Any
 import pytest
 
 from raftlog.errors import LeadershipLost, RaftlogError, UnknownTopic, from_wire
-from raftlog.net.rpc import (
+from raftlog.net.rpc import Request, WireError
+from raftlog.net.rpc_cluster import AlterTopicRequest, DrainRequest
+from raftlog.net.rpc_groups import DeleteGroupRequest
+from raftlog.net.rpc_metadata import DeleteTopicRequest
+from raftlog.net.rpc_records import (
     CommittedBefore,
-    DeleteGroupRequest,
-    DeleteTopicRequest,
     FetchPartition,
     FetchRequest,
     ProducePartition,
     ProduceRequest,
-    Request,
-    WireError,
 )
-from raftlog.net.rpc_cluster import AlterTopicRequest, DrainRequest
 from raftlog.net.rpc_transactions import (
     EndTransactionRequest,
     MarkerRow,

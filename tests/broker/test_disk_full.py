@@ -15,7 +15,9 @@ from raftlog.client.producer.core import ProducerCore
 from raftlog.client.producer.delivery import Delivery
 from raftlog.config import ProducerConfig
 from raftlog.errors import DeliveryTimeout, NotLeader, RaftlogError, StorageFailed, StorageFull
-from raftlog.net.rpc import BrokerStatusRequest, DeleteTopicRequest, ProduceResponse
+from raftlog.net.rpc_metadata import DeleteTopicRequest
+from raftlog.net.rpc_records import ProduceResponse
+from raftlog.net.rpc_status import BrokerStatusRequest
 from raftlog.raft.election import start_election
 from raftlog.storage.journal.journal import Journal
 from tests.broker.broker_kit import TOPIC, World, batch, create_request, outcome

@@ -12,7 +12,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
 from raftlog.net.activity import ACTIVE_S
-from raftlog.net.rpc import FetchPartition, FetchRequest
+from raftlog.net.rpc_records import FetchPartition, FetchRequest
 from simulator.environment.sim_cluster import SimCluster
 
 REPORT_S = 3

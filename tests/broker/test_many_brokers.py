@@ -17,7 +17,8 @@ from raftlog.config import BrokerConfig
 from raftlog.controller.observer import Observer
 from raftlog.controller.reconcile import Policy
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import BrokerHeartbeat, MetadataRequest
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_peers import BrokerHeartbeat
 from raftlog.state.metadata import MetadataState
 from simulator.environment import sim_cluster
 from simulator.environment.sim_cluster import SimCluster, broker_name

@@ -11,14 +11,9 @@ import pytest
 from raftlog.errors import Busy, ConnectionLost, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import (
-    FetchPartition,
-    FetchRequest,
-    MetadataRequest,
-    ProducePartition,
-    ProduceRequest,
-    Request,
-)
+from raftlog.net.rpc import Request
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_records import FetchPartition, FetchRequest, ProducePartition, ProduceRequest
 from raftlog.raft.types import Entry
 from raftlog.state.partition import PartitionState
 from raftlog.storage.config import StorageConfig

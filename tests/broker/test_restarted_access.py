@@ -10,7 +10,8 @@ import pytest
 from raftlog.config import BrokerConfig
 from raftlog.errors import Busy, ConnectionLost, PermissionDenied, RaftlogError
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import FetchPartition, FetchRequest, MetadataRequest, ProducePartition, ProduceRequest
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_records import FetchPartition, FetchRequest, ProducePartition, ProduceRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import Client
 from simulator.environment.sim_cluster import broker_name

@@ -18,7 +18,9 @@ from raftlog.broker.broker import Broker
 from raftlog.broker.metadata.metadata_replica import MetadataReplica
 from raftlog.broker.requests.status import out_of_service_rows
 from raftlog.errors import ConfigError, IncompatibleVersion, NeedsUpgrade, RaftlogError
-from raftlog.net.rpc import BrokerHeartbeat, Struct, UpgradeRequest, UpgradeResponse
+from raftlog.net.rpc import Struct
+from raftlog.net.rpc_metadata import UpgradeRequest, UpgradeResponse
+from raftlog.net.rpc_peers import BrokerHeartbeat
 from raftlog.record.frame import Buffer, FrameKind
 from raftlog.state import partition as partition_module
 from raftlog.state.command import CommandCodec, CommandStruct

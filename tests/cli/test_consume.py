@@ -19,7 +19,7 @@ from raftlog.cli import consume
 from raftlog.cli.format import template
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.record.batch import ATTRIBUTES_AT
 from raftlog.record.codec import encode_batch
 from raftlog.record.types import Record

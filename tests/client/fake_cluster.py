@@ -30,7 +30,7 @@ from raftlog.errors import (
     UnknownReplica,
     to_wire,
 )
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_metadata, rpc_records, rpc_status
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
 from raftlog.net.server import Reply, RpcServer, ServerConnection
@@ -57,7 +57,7 @@ class BatchReply:
         self._answer = answer
         self._number = number
 
-    def ok(self, response: rpc.ProduceResponse) -> None:
+    def ok(self, response: rpc_records.ProduceResponse) -> None:
         self._answer.settle(self._number, response.batches[0], None)
 
     def fail(self, error: RaftlogError) -> None:
@@ -140,7 +140,9 @@ class FakeCluster:
 
     def batches(self) -> int:
         """Return the number of produced batches received so far."""
-        return sum(len(each.partitions) for _, each in self.requests if isinstance(each, rpc.ProduceRequest))
+        return sum(
+            len(each.partitions) for _, each in self.requests if isinstance(each, rpc_records.ProduceRequest)
+        )
 
     def find(self, topic_id: bytes, index: int) -> FakePartition:
         for partitions in self.topics.values():
@@ -220,7 +222,7 @@ class FakeBroker:
 
     def on_one_way(self, connection: ServerConnection, message: rpc.Struct, payload: memoryview) -> None:
         self.cluster.requests.append((self.id, message))
-        assert isinstance(message, rpc.ProduceRequest)
+        assert isinstance(message, rpc_records.ProduceRequest)
         for to, batch in zip(message.partitions, split_batches(message, payload), strict=True):
             self.one_way.append(bytes(batch))
             partition = self.cluster.find(to.topic_id, to.partition)
@@ -234,43 +236,45 @@ class FakeBroker:
         if self.silent:
             return
         match request:
-            case rpc.MetadataRequest():
+            case rpc_metadata.MetadataRequest():
                 self._metadata(request, reply)
-            case rpc.ProduceRequest():
+            case rpc_records.ProduceRequest():
                 self._produce(request, payload, reply)
-            case rpc.FetchRequest() if request.session:
+            case rpc_records.FetchRequest() if request.session:
                 key = connection, request.session
                 if key not in self.sessions:
                     self.sessions[key] = _Session(self)
                 self.sessions[key].serve(request, reply)
-            case rpc.FetchRequest():
+            case rpc_records.FetchRequest():
                 _Fetch(self, request, reply).serve()
-            case rpc.ListOffsetsRequest():
-                reply.ok(rpc.ListOffsetsResponse([self._offset(query) for query in request.queries]))
-            case rpc.InitProducerRequest():
+            case rpc_records.ListOffsetsRequest():
+                reply.ok(rpc_records.ListOffsetsResponse([self._offset(query) for query in request.queries]))
+            case rpc_metadata.InitProducerRequest():
                 refusal = self.cluster.refuse_identity(self.id)
                 if refusal is not None:
                     raise refusal
                 self.cluster.producer_ids += 1
-                reply.ok(rpc.InitProducerResponse(self.cluster.producer_ids, 0))
-            case rpc.CreateTopicRequest():
+                reply.ok(rpc_metadata.InitProducerResponse(self.cluster.producer_ids, 0))
+            case rpc_metadata.CreateTopicRequest():
                 self._create(request, reply)
-            case rpc.BrokerStatusRequest():
+            case rpc_status.BrokerStatusRequest():
                 reply.ok(self._status(request))
             case _:
                 raise RaftlogError(f"the fake does not know {type(request).__name__}")
 
-    def _metadata(self, request: rpc.MetadataRequest, reply: Reply) -> None:
+    def _metadata(self, request: rpc_metadata.MetadataRequest, reply: Reply) -> None:
         cluster = self.cluster
         rows = [
-            rpc.BrokerRow(broker.id, *broker.address, broker.incarnation, f"node-{broker.id}", "alive")
+            rpc_metadata.BrokerRow(
+                broker.id, *broker.address, broker.incarnation, f"node-{broker.id}", "alive"
+            )
             for broker in cluster.brokers.values()
         ]
         topics = {} if self.blind else cluster.topics
         listed = [name for name in topics if request.among is None or name in request.among]
         wanted = listed if request.topics is None else request.topics
         reply.ok(
-            rpc.MetadataResponse(
+            rpc_metadata.MetadataResponse(
                 self.cluster.cluster_id,
                 rows,
                 [self._topic(name) for name in wanted if name in topics],
@@ -281,13 +285,13 @@ class FakeBroker:
             )
         )
 
-    def _topic(self, name: str) -> rpc.TopicRow:
+    def _topic(self, name: str) -> rpc_metadata.TopicRow:
         partitions = self.cluster.topics[name]
         rows = [
-            rpc.PartitionRow(each.replicas, -1 if each.leader is None else each.leader, each.term)
+            rpc_metadata.PartitionRow(each.replicas, -1 if each.leader is None else each.leader, each.term)
             for each in partitions
         ]
-        return rpc.TopicRow(name, partitions[0].topic_id, rows, self.cluster.configs[name])
+        return rpc_metadata.TopicRow(name, partitions[0].topic_id, rows, self.cluster.configs[name])
 
     def _led(self, topic_id: bytes, index: int) -> FakePartition:
         partition = self.cluster.find(topic_id, index)
@@ -295,7 +299,7 @@ class FakeBroker:
             raise NotLeader("not here", leader=partition.leader, term=partition.term)
         return partition
 
-    def _produce(self, request: rpc.ProduceRequest, payload: memoryview, reply: Reply) -> None:
+    def _produce(self, request: rpc_records.ProduceRequest, payload: memoryview, reply: Reply) -> None:
         batches = split_batches(request, payload)
         answer = MultiBatchResponse(reply, list(map(len, batches)), self)
         for number, (to, batch) in enumerate(zip(request.partitions, batches, strict=True)):
@@ -316,27 +320,31 @@ class FakeBroker:
         asyncio.get_running_loop().call_soon(send)
 
     def append_and_answer(self, partition: FakePartition, payload: memoryview, reply: Answer) -> None:
-        reply.ok(rpc.ProduceResponse([rpc.Produced(*partition.append(payload, self.runtime.wall_ms()))]))
+        reply.ok(
+            rpc_records.ProduceResponse(
+                [rpc_records.Produced(*partition.append(payload, self.runtime.wall_ms()))]
+            )
+        )
 
-    def _offset(self, query: rpc.OffsetQuery) -> rpc.OffsetAnswer:
+    def _offset(self, query: rpc_records.OffsetQuery) -> rpc_records.OffsetAnswer:
         try:
             partition = self._led(query.topic_id, query.partition)
         except RaftlogError as error:
-            return rpc.OffsetAnswer(rpc.WireError(*to_wire(error)), -1, -1)
-        if query.timestamp_ms == rpc.OFFSET_LATEST:
-            return rpc.OffsetAnswer(None, partition.state.next_offset, -1)
-        if query.timestamp_ms == rpc.OFFSET_EARLIEST:
-            return rpc.OffsetAnswer(None, partition.state.log_start, -1)
+            return rpc_records.OffsetAnswer(rpc.WireError(*to_wire(error)), -1, -1)
+        if query.timestamp_ms == rpc_records.OFFSET_LATEST:
+            return rpc_records.OffsetAnswer(None, partition.state.next_offset, -1)
+        if query.timestamp_ms == rpc_records.OFFSET_EARLIEST:
+            return rpc_records.OffsetAnswer(None, partition.state.log_start, -1)
         for frame in partition.frames:
             if frame[12] == FrameKind.BATCH:
                 for record in decode_batch(frame[FRAME_HEADER_BYTES:], "", 0):
                     if record.timestamp_ms >= query.timestamp_ms:
-                        return rpc.OffsetAnswer(None, record.offset, record.timestamp_ms)
-        return rpc.OffsetAnswer(None, partition.state.next_offset, -1)
+                        return rpc_records.OffsetAnswer(None, record.offset, record.timestamp_ms)
+        return rpc_records.OffsetAnswer(None, partition.state.next_offset, -1)
 
-    def _status(self, request: rpc.BrokerStatusRequest) -> rpc.BrokerStatusResponse:
+    def _status(self, request: rpc_status.BrokerStatusRequest) -> rpc_status.BrokerStatusResponse:
         rows = [
-            rpc.ReplicaRow(
+            rpc_status.ReplicaRow(
                 topic=each.topic,
                 partition=each.index,
                 replica_id=0,
@@ -356,10 +364,12 @@ class FakeBroker:
             for each in partitions
             if self.id in each.replicas and (request.topics is None or each.topic in request.topics)
         ]
-        me = rpc.BrokerRow(self.id, *self.address, self.incarnation, f"node-{self.id}", "alive", os.getpid())
-        return rpc.BrokerStatusResponse(me, rows, [], "0", 0)
+        me = rpc_metadata.BrokerRow(
+            self.id, *self.address, self.incarnation, f"node-{self.id}", "alive", os.getpid()
+        )
+        return rpc_status.BrokerStatusResponse(me, rows, [], "0", 0)
 
-    def _create(self, request: rpc.CreateTopicRequest, reply: Reply) -> None:
+    def _create(self, request: rpc_metadata.CreateTopicRequest, reply: Reply) -> None:
         cluster = self.cluster
         if cluster.metadata_leader != self.id:
             raise NotLeader("not here", leader=cluster.metadata_leader, term=1)
@@ -370,13 +380,13 @@ class FakeBroker:
             cluster.create(request.name, request.partitions, **request.config)
         if cluster.create_faults:
             raise cluster.create_faults.popleft()
-        reply.ok(rpc.CreateTopicResponse(self._topic(request.name), cluster.version, created))
+        reply.ok(rpc_metadata.CreateTopicResponse(self._topic(request.name), cluster.version, created))
 
 
 class _Fetch:
     """A fetch request that waits until records arrive or its time is up (a long poll)."""
 
-    def __init__(self, broker: FakeBroker, request: rpc.FetchRequest, reply: Reply) -> None:
+    def __init__(self, broker: FakeBroker, request: rpc_records.FetchRequest, reply: Reply) -> None:
         self.broker = broker
         self.request = request
         self.reply = reply
@@ -399,11 +409,13 @@ class _Fetch:
                 self.timer.cancel()
             self._answer(self._parts())
 
-    def _answer(self, parts: list[tuple[rpc.FetchedPartition, bytes]]) -> None:
+    def _answer(self, parts: list[tuple[rpc_records.FetchedPartition, bytes]]) -> None:
         self.answered = True
-        self.reply.ok(rpc.FetchResponse([row for row, _ in parts]), [data for _, data in parts if data])
+        self.reply.ok(
+            rpc_records.FetchResponse([row for row, _ in parts]), [data for _, data in parts if data]
+        )
 
-    def _parts(self) -> list[tuple[rpc.FetchedPartition, bytes]]:
+    def _parts(self) -> list[tuple[rpc_records.FetchedPartition, bytes]]:
         return [read(self.broker, wanted) for wanted in self.request.partitions]
 
 
@@ -412,11 +424,11 @@ class _Session:
 
     def __init__(self, broker: FakeBroker) -> None:
         self.broker = broker
-        self.wanted: dict[int, rpc.FetchPartition] = {}
+        self.wanted: dict[int, rpc_records.FetchPartition] = {}
         self.reply: Reply | None = None
         self.timer: asyncio.TimerHandle | None = None
 
-    def serve(self, request: rpc.FetchRequest, reply: Reply) -> None:
+    def serve(self, request: rpc_records.FetchRequest, reply: Reply) -> None:
         if self.reply is not None:
             self._answer({})
         for number in list(self.wanted) if request.forget is None else request.forget:
@@ -428,7 +440,7 @@ class _Session:
         self.timer = asyncio.get_running_loop().call_later(request.wait_ms / 1000, self._answer, {})
         self._look()
 
-    def _wait_for(self, wanted: rpc.FetchPartition) -> None:
+    def _wait_for(self, wanted: rpc_records.FetchPartition) -> None:
         with contextlib.suppress(UnknownReplica):
             waiting = self.broker.cluster.find(wanted.topic_id, wanted.partition).waiting
             if self._look not in waiting:
@@ -445,7 +457,7 @@ class _Session:
         for wanted in self.wanted.values():
             self._wait_for(wanted)
 
-    def _answer(self, news: dict[int, tuple[rpc.FetchedPartition, bytes]]) -> None:
+    def _answer(self, news: dict[int, tuple[rpc_records.FetchedPartition, bytes]]) -> None:
         assert self.reply is not None
         assert self.timer is not None
         self.timer.cancel()
@@ -453,10 +465,12 @@ class _Session:
             del self.wanted[number]
         reply, self.reply = self.reply, None
         rows = [row for row, _ in news.values()]
-        reply.ok(rpc.FetchResponse(rows, list(news)), [data for _, data in news.values() if data])
+        reply.ok(rpc_records.FetchResponse(rows, list(news)), [data for _, data in news.values() if data])
 
 
-def read(broker: FakeBroker, wanted: rpc.FetchPartition) -> tuple[rpc.FetchedPartition, bytes]:
+def read(
+    broker: FakeBroker, wanted: rpc_records.FetchPartition
+) -> tuple[rpc_records.FetchedPartition, bytes]:
     """Return a broker's fetch result and data for one partition."""
     errors = broker.cluster.fetch_errors
     try:
@@ -469,9 +483,9 @@ def read(broker: FakeBroker, wanted: rpc.FetchPartition) -> tuple[rpc.FetchedPar
                 f"offset {wanted.offset} is outside", start=state.log_start, end=state.next_offset
             )
     except RaftlogError as error:
-        return rpc.FetchedPartition(rpc.WireError(*to_wire(error)), -1, -1, 0), b""
+        return rpc_records.FetchedPartition(rpc.WireError(*to_wire(error)), -1, -1, 0), b""
     data = b"".join(partition.read(wanted.offset, wanted.bytes_max))
-    return rpc.FetchedPartition(None, state.next_offset, state.log_start, len(data)), data
+    return rpc_records.FetchedPartition(None, state.next_offset, state.log_start, len(data)), data
 
 
 def numbered(count: int) -> list[bytes]:

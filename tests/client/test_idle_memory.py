@@ -16,7 +16,7 @@ import pytest
 
 from raftlog import aio
 from raftlog.errors import BufferFull, RequestTimeout
-from raftlog.net.rpc import FetchRequest
+from raftlog.net.rpc_records import FetchRequest
 from tests.client.consumer_kit import TOPIC, consume
 from tests.client.fake_cluster import SimWorld
 

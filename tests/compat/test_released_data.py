@@ -18,7 +18,7 @@ from raftlog.cli.main import app
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.config import BrokerConfig
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.storage import real_disk
 from raftlog.testing import LocalCluster

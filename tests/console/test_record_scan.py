@@ -17,7 +17,8 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.console import record_scan
 from raftlog.console.record_rows import Row
 from raftlog.console.record_scan import Scan
-from raftlog.net.rpc import OFFSET_EARLIEST, OffsetAnswer, PartitionRow
+from raftlog.net.rpc_metadata import PartitionRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OffsetAnswer
 from raftlog.record.batch import BatchHeader, stamped
 from raftlog.record.codec import encode_batch
 from raftlog.record.frame import BATCH, encode_frame

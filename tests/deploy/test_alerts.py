@@ -19,9 +19,9 @@ from raftlog.model.time_status import TimeStatus
 from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import ProducePartition, ProduceRequest
 from raftlog.net.rpc_losses import StoreLossRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.security.credentials import Credentials
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from simulator.environment.sim_cluster import PORT, broker_name

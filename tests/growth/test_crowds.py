@@ -20,7 +20,7 @@ from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.health.fetching import _describe_groups, survey_readers
 from raftlog.client.admin.topics import Admin
-from raftlog.net.rpc import LEAVE_EPOCH
+from raftlog.net.rpc_groups import LEAVE_EPOCH
 from raftlog.record.codec import encode_batch
 from raftlog.state.groups import NewOffset, PutOffsets, keys_of
 from raftlog.telemetry import catalogue as c

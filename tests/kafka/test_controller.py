@@ -9,7 +9,7 @@ import pytest
 from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.config import BrokerConfig
 from raftlog.errors import LeadershipLost
-from raftlog.net.rpc import CreateTopicRequest, DeleteTopicRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest, DeleteTopicRequest
 from tests.broker.broker_kit import TOPIC, World
 from tests.kafka.kafka_kit import SimClient
 

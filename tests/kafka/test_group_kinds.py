@@ -13,7 +13,7 @@ from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.client.admin.groups import EmptyGroupCommitter
 from raftlog.config import BrokerConfig
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
 from tests.broker.broker_kit import TOPIC
 from tests.kafka.share_kit import GROUP, Member
 from tests.queues.queue_world import QueueWorld

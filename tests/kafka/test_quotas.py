@@ -12,7 +12,7 @@ import pytest
 
 from raftlog.config import BrokerConfig
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.security.client_quotas import (
     BURST_S,
     DATA_PAUSE_MAX_S,

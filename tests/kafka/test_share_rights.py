@@ -10,7 +10,7 @@ from raftlog.broker.requests import queue_permissions, queue_requests
 from raftlog.config import BrokerConfig
 from raftlog.kafka import settings, share_sessions
 from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS
-from raftlog.net.rpc import MetadataRequest
+from raftlog.net.rpc_metadata import MetadataRequest
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import ANONYMOUS, Client

@@ -11,7 +11,8 @@ from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import Produced, ProducePartition, ProduceRequest, ProduceResponse, Request, Struct
+from raftlog.net.rpc import Request, Struct
+from raftlog.net.rpc_records import Produced, ProducePartition, ProduceRequest, ProduceResponse
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.net.stream import Limits
 from simulator.environment.loop import SimLoop

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.net.rpc import RaftMessages
+from raftlog.net.rpc_peers import RaftMessages
 from raftlog.net.stream import Limits
 from simulator.environment.transport import SimTransport
 from tests.net.net_world import RpcWorld, broker, produce, produced

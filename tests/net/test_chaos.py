@@ -11,7 +11,7 @@ import pytest
 
 from raftlog.errors import ConnectionLost, RaftlogError
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import RaftMessages
+from raftlog.net.rpc_peers import RaftMessages
 from raftlog.net.server import RpcServer
 from raftlog.net.stream import Limits
 from tests.net.net_world import PORT, SECRET, RpcWorld, broker, client, produce

@@ -24,15 +24,10 @@ from raftlog.errors import (
 from raftlog.net.connection import RpcConnection, _settle
 from raftlog.net.frames import PREFIX, Kind, encode_head
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import (
-    RPC_VERSION_MAX,
-    Addresses,
-    InitProducerRequest,
-    ProducePartition,
-    ProduceRequest,
-    RaftMessages,
-    Struct,
-)
+from raftlog.net.rpc import RPC_VERSION_MAX, Struct
+from raftlog.net.rpc_metadata import InitProducerRequest
+from raftlog.net.rpc_peers import Addresses, RaftMessages
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.net.server import Reply
 from raftlog.net.stream import Limits
 from tests.net.net_world import RpcWorld, broker, client, produce, produced

@@ -22,7 +22,7 @@ from raftlog.net.frames import (
     Kind,
     encode_head,
 )
-from raftlog.net.rpc import FetchPartition
+from raftlog.net.rpc_records import FetchPartition
 from tests.random_inputs import examples, inputs
 
 

@@ -246,7 +246,7 @@ def test_both_sides_may_close(world: TunnelWorld) -> None:
 
 
 def _one_way() -> Any:
-    from raftlog.net.rpc import RaftMessages
+    from raftlog.net.rpc_peers import RaftMessages
 
     return RaftMessages([1], [])
 

@@ -14,7 +14,7 @@ from waiting import PATIENCE_S
 from raftlog.errors import AuthenticationFailed, ConnectionLost
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import RaftMessages
+from raftlog.net.rpc_peers import RaftMessages
 from raftlog.net.server import RpcServer
 from raftlog.net.stream import Limits
 from tests.net.net_world import SECRET, Recorder, broker, client, produce

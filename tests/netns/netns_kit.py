@@ -23,7 +23,7 @@ from waiting import PATIENCE_S, until
 from raftlog import Log
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.client.cluster.cluster_client import Bootstrap
-from raftlog.net.rpc import BrokerStatusResponse
+from raftlog.net.rpc_status import BrokerStatusResponse
 from raftlog.storage.identity import store_identity
 from raftlog.storage.real_disk import RealDisk
 

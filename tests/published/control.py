@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import MetadataCommandRequest
 from raftlog.net.rpc_cluster import ImageRequest
+from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import AlterPartition, TakeControl
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from raftlog.broker.partitions import partition_replica
 from raftlog.errors import CorruptBatch
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.record.batch import BatchHeader, Compression, UnsealedBatch
 from raftlog.record.codec import decode_batch, encode_batch
 from raftlog.record.compression import compress

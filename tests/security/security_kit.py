@@ -13,13 +13,17 @@ from raftlog.net import (
     rpc,
     rpc_archive,
     rpc_cluster,
+    rpc_groups,
     rpc_losses,
+    rpc_metadata,
     rpc_points,
     rpc_queues,
+    rpc_records,
     rpc_repair,
     rpc_restores,
     rpc_schedules,
     rpc_security,
+    rpc_status,
 )
 from raftlog.net import rpc_processors as processors
 from raftlog.net import rpc_transactions as txn
@@ -80,107 +84,113 @@ def on_cluster(operation: Operation) -> Need:
 READ, WRITE, CREATE, DELETE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DELETE
 ALTER, DESCRIBE = Operation.ALTER, Operation.DESCRIBE
 NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
-    rpc.ProduceRequest: [
+    rpc_records.ProduceRequest: [
         Row(
-            lambda ids: rpc.ProduceRequest([rpc.ProducePartition(ids.topic, 0)]),
+            lambda ids: rpc_records.ProduceRequest([rpc_records.ProducePartition(ids.topic, 0)]),
             (on_topic(WRITE),),
             payload=batch(b"a"),
         )
     ],
-    rpc.FetchRequest: [
+    rpc_records.FetchRequest: [
         Row(
-            lambda ids: rpc.FetchRequest(0, 1000, [rpc.FetchPartition(ids.topic, 0, 0)]),
+            lambda ids: rpc_records.FetchRequest(0, 1000, [rpc_records.FetchPartition(ids.topic, 0, 0)]),
             (on_topic(READ),),
         ),
         Row(
-            lambda ids: rpc.FetchRequest(0, 1000, [rpc.FetchPartition(ids.topic, 0, 0)], session=7),
+            lambda ids: rpc_records.FetchRequest(
+                0, 1000, [rpc_records.FetchPartition(ids.topic, 0, 0)], session=7
+            ),
             (on_topic(READ),),
         ),
     ],
-    rpc.ListOffsetsRequest: [
+    rpc_records.ListOffsetsRequest: [
         Row(
-            lambda ids: rpc.ListOffsetsRequest([rpc.OffsetQuery(ids.topic, 0, rpc.OFFSET_LATEST)]),
+            lambda ids: rpc_records.ListOffsetsRequest(
+                [rpc_records.OffsetQuery(ids.topic, 0, rpc_records.OFFSET_LATEST)]
+            ),
             (on_topic(DESCRIBE),),
         )
     ],
-    rpc.ArchivedVolumesRequest: [
-        Row(lambda ids: rpc.ArchivedVolumesRequest(ids.topic, 0, 0, 1), (on_topic(READ),))
+    rpc_records.ArchivedVolumesRequest: [
+        Row(lambda ids: rpc_records.ArchivedVolumesRequest(ids.topic, 0, 0, 1), (on_topic(READ),))
     ],
-    rpc.MetadataRequest: [
+    rpc_metadata.MetadataRequest: [
         Row(
-            lambda ids: rpc.MetadataRequest([TOPIC]),
+            lambda ids: rpc_metadata.MetadataRequest([TOPIC]),
             (on_topic(DESCRIBE),),
         ),
         Row(
-            lambda ids: rpc.MetadataRequest(),
+            lambda ids: rpc_metadata.MetadataRequest(),
             (on_topic(DESCRIBE),),
             shows=lambda answer: TOPIC in [row.name for row in answer.topics],
         ),
         Row(
-            lambda ids: rpc.MetadataRequest([]),
+            lambda ids: rpc_metadata.MetadataRequest([]),
             (on_cluster(DESCRIBE),),
             shows=lambda answer: any(row.node_id for row in answer.brokers),
         ),
     ],
-    rpc.CreateTopicRequest: [
-        Row(lambda ids: rpc.CreateTopicRequest("new", 1, 1, {}, True), (on_topic(CREATE, "new"),)),
+    rpc_metadata.CreateTopicRequest: [
+        Row(lambda ids: rpc_metadata.CreateTopicRequest("new", 1, 1, {}, True), (on_topic(CREATE, "new"),)),
         Row(
-            lambda ids: rpc.CreateTopicRequest("new", 1, 1, {}, True),
+            lambda ids: rpc_metadata.CreateTopicRequest("new", 1, 1, {}, True),
             (on_cluster(CREATE),),
             missing=on_topic(CREATE, "new"),
         ),
     ],
-    rpc.DeleteTopicRequest: [
-        Row(lambda ids: rpc.DeleteTopicRequest("unknown"), (on_topic(DELETE, "unknown"),))
+    rpc_metadata.DeleteTopicRequest: [
+        Row(lambda ids: rpc_metadata.DeleteTopicRequest("unknown"), (on_topic(DELETE, "unknown"),))
     ],
-    rpc.InitProducerRequest: [
-        Row(lambda ids: rpc.InitProducerRequest(), (on_topic(WRITE),), missing=on_topic(WRITE, "*")),
+    rpc_metadata.InitProducerRequest: [
+        Row(lambda ids: rpc_metadata.InitProducerRequest(), (on_topic(WRITE),), missing=on_topic(WRITE, "*")),
         Row(
-            lambda ids: rpc.InitProducerRequest(),
+            lambda ids: rpc_metadata.InitProducerRequest(),
             (on_cluster(Operation.IDEMPOTENT_WRITE),),
             missing=on_topic(WRITE, "*"),
         ),
     ],
-    rpc.MetadataCommandRequest: [Row(lambda ids: rpc.MetadataCommandRequest(), None)],
-    rpc.JoinRequest: [Row(lambda ids: rpc.JoinRequest(b"?" * 16, "n", "", 3), None)],
-    rpc.UpgradeRequest: [Row(lambda ids: rpc.UpgradeRequest(), (on_cluster(ALTER),))],
-    rpc.BrokerStatusRequest: [
+    rpc_metadata.MetadataCommandRequest: [Row(lambda ids: rpc_metadata.MetadataCommandRequest(), None)],
+    rpc_metadata.JoinRequest: [Row(lambda ids: rpc_metadata.JoinRequest(b"?" * 16, "n", "", 3), None)],
+    rpc_metadata.UpgradeRequest: [Row(lambda ids: rpc_metadata.UpgradeRequest(), (on_cluster(ALTER),))],
+    rpc_status.BrokerStatusRequest: [
         Row(
-            lambda ids: rpc.BrokerStatusRequest(),
+            lambda ids: rpc_status.BrokerStatusRequest(),
             (on_cluster(DESCRIBE),),
             shows=lambda answer: bool(answer.clients) and bool(answer.totals),
         ),
         Row(
-            lambda ids: rpc.BrokerStatusRequest(),
+            lambda ids: rpc_status.BrokerStatusRequest(),
             (on_topic(DESCRIBE),),
             shows=lambda answer: TOPIC in [row.topic for row in answer.replicas],
         ),
     ],
-    rpc.GroupHeartbeatRequest: [
+    rpc_groups.GroupHeartbeatRequest: [
         Row(
-            lambda ids: rpc.GroupHeartbeatRequest(ids.groups, 0, GROUP, "m", 0, 0, (TOPIC,), 9_000, 9_000),
-            (on_group(READ), on_topic(READ)),
-        )
-    ],
-    rpc.OffsetCommitRequest: [
-        Row(
-            lambda ids: rpc.OffsetCommitRequest(
-                ids.groups, 0, GROUP, "", -1, [rpc.GroupOffset(ids.topic, 0, 1)]
+            lambda ids: rpc_groups.GroupHeartbeatRequest(
+                ids.groups, 0, GROUP, "m", 0, 0, (TOPIC,), 9_000, 9_000
             ),
             (on_group(READ), on_topic(READ)),
         )
     ],
-    rpc.OffsetFetchRequest: [
+    rpc_groups.OffsetCommitRequest: [
         Row(
-            lambda ids: rpc.OffsetFetchRequest(ids.groups, 0, GROUP, [(ids.topic, 0)]),
+            lambda ids: rpc_groups.OffsetCommitRequest(
+                ids.groups, 0, GROUP, "", -1, [rpc_groups.GroupOffset(ids.topic, 0, 1)]
+            ),
+            (on_group(READ), on_topic(READ)),
+        )
+    ],
+    rpc_groups.OffsetFetchRequest: [
+        Row(
+            lambda ids: rpc_groups.OffsetFetchRequest(ids.groups, 0, GROUP, [(ids.topic, 0)]),
             (on_group(DESCRIBE), on_topic(DESCRIBE)),
         ),
-        Row(lambda ids: rpc.OffsetFetchRequest(ids.groups, 0, GROUP), (on_group(DESCRIBE),)),
+        Row(lambda ids: rpc_groups.OffsetFetchRequest(ids.groups, 0, GROUP), (on_group(DESCRIBE),)),
     ],
-    rpc.DescribeGroupsRequest: [
-        Row(lambda ids: rpc.DescribeGroupsRequest(ids.groups, 0, [GROUP]), (on_group(DESCRIBE),)),
+    rpc_groups.DescribeGroupsRequest: [
+        Row(lambda ids: rpc_groups.DescribeGroupsRequest(ids.groups, 0, [GROUP]), (on_group(DESCRIBE),)),
         Row(
-            lambda ids: rpc.DescribeGroupsRequest(ids.groups, 0),
+            lambda ids: rpc_groups.DescribeGroupsRequest(ids.groups, 0),
             (on_group(DESCRIBE),),
             shows=lambda answer: GROUP in [row.group_id for row in answer.groups],
         ),
@@ -255,23 +265,31 @@ NATIVE: Final[dict[type[rpc.Request[Any]], list[Row]]] = {
             shows=lambda answer: bool(answer.counted),
         )
     ],
-    rpc.KeepOffsetsRequest: [
-        Row(lambda ids: rpc.KeepOffsetsRequest(ids.groups, 0, GROUP), (on_group(READ),))
+    rpc_groups.KeepOffsetsRequest: [
+        Row(lambda ids: rpc_groups.KeepOffsetsRequest(ids.groups, 0, GROUP), (on_group(READ),))
     ],
-    rpc.DeleteGroupRequest: [
-        Row(lambda ids: rpc.DeleteGroupRequest(ids.groups, 0, GROUP), (on_group(DELETE),))
+    rpc_groups.DeleteGroupRequest: [
+        Row(lambda ids: rpc_groups.DeleteGroupRequest(ids.groups, 0, GROUP), (on_group(DELETE),))
     ],
-    rpc.StageOffsetsRequest: [
+    rpc_groups.StageOffsetsRequest: [
         Row(
-            lambda ids: rpc.StageOffsetsRequest(
-                ids.groups, 0, GROUP, "", -1, 1, 0, [rpc.GroupOffset(ids.topic, 0, 1)], transactional_id=ID
+            lambda ids: rpc_groups.StageOffsetsRequest(
+                ids.groups,
+                0,
+                GROUP,
+                "",
+                -1,
+                1,
+                0,
+                [rpc_groups.GroupOffset(ids.topic, 0, 1)],
+                transactional_id=ID,
             ),
             (on_group(READ), on_topic(READ), on_id(WRITE)),
         )
     ],
-    rpc.DeleteOffsetsRequest: [
+    rpc_groups.DeleteOffsetsRequest: [
         Row(
-            lambda ids: rpc.DeleteOffsetsRequest(ids.groups, 0, GROUP, [(ids.topic, 0)]),
+            lambda ids: rpc_groups.DeleteOffsetsRequest(ids.groups, 0, GROUP, [(ids.topic, 0)]),
             (on_group(DELETE), on_topic(READ)),
         )
     ],

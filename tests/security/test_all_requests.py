@@ -13,7 +13,8 @@ from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
 from raftlog.model.volume import Volume
 from raftlog.net import (
-    rpc,
+    rpc_groups,
+    rpc_metadata,
     rpc_queues,
 )
 from raftlog.net import rpc_transactions as txn
@@ -39,13 +40,15 @@ def world() -> Iterator[World]:
     """Provide a broker with a topic, a group and a transactional id."""
     with World(brokers=1, config=BrokerConfig(internal_partitions=1)) as made:
         connection = made.dial(0)
-        made.call(connection, rpc.MetadataRequest(["__groups", "__transactions"]))
-        made.call(connection, rpc.CreateTopicRequest(f"{TOPIC}.dead", 1, 1, {}, True))
+        made.call(connection, rpc_metadata.MetadataRequest(["__groups", "__transactions"]))
+        made.call(connection, rpc_metadata.CreateTopicRequest(f"{TOPIC}.dead", 1, 1, {}, True))
         ids = Places(made)
         made.until(lambda: all(each.node.serving for each in made.broker(0).replicas))
         made.call(
             connection,
-            rpc.OffsetCommitRequest(ids.groups, 0, GROUP, "", -1, [rpc.GroupOffset(ids.topic, 0, 0)]),
+            rpc_groups.OffsetCommitRequest(
+                ids.groups, 0, GROUP, "", -1, [rpc_groups.GroupOffset(ids.topic, 0, 0)]
+            ),
         )
         made.call(connection, txn.InitTransactionsRequest(ids.transactions, 0, ID, 9_000))
         made.call(connection, rpc_queues.AlterQueueRequest(ids.topic, 0, GROUP, rpc_queues.OPEN))
@@ -114,9 +117,9 @@ def test_no_response_names_a_topic_that_the_user_may_not_see(world: World) -> No
     """
     secret, colliding = "secret.merger", "secret_merger"
     places, connection = Places(world), world.dial(0)
-    world.call(connection, rpc.CreateTopicRequest(secret, 1, 1, {}, True))
+    world.call(connection, rpc_metadata.CreateTopicRequest(secret, 1, 1, {}, True))
     secret_id = world.broker(0).metadata.image.topics[secret].topic_id
-    joining = rpc.GroupHeartbeatRequest(
+    joining = rpc_groups.GroupHeartbeatRequest(
         places.groups, 0, GROUP, "other", 0, 0, (TOPIC, secret), 60_000, 60_000
     )
     world.call(connection, joining)
@@ -131,7 +134,7 @@ def test_no_response_names_a_topic_that_the_user_may_not_see(world: World) -> No
     set_acls(world.cluster, *(acl(Operation.ALL, each, "*") for each in kinds), *visible)
     user, said = dial_as(world), ""
     requests = [row.make(places) for rows in NATIVE.values() for row in rows]
-    for request in (*requests, rpc.CreateTopicRequest(colliding, 1, 1, {}, False)):
+    for request in (*requests, rpc_metadata.CreateTopicRequest(colliding, 1, 1, {}, False)):
         answer, errors = outcome(world, user, request, (batch(b"a"),))
         text = f"{answer!r} {[(str(each), each.details) for each in errors]}"
         assert not any(each in text for each in (secret, repr(secret_id), secret_id.hex())), request

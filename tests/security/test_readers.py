@@ -18,7 +18,7 @@ from raftlog.config import BrokerConfig, QueueConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
 from raftlog.model.queue_settings import StoredSettings
 from raftlog.model.runs import Runs
-from raftlog.net import rpc
+from raftlog.net import rpc_groups, rpc_metadata, rpc_records
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.rpc_queues import (
     MOVE,
@@ -54,7 +54,7 @@ class Readers(World):
         set_acls(self.cluster, *READER)
         self.ann = dial_as(self)
         self.root = self.dial(0)
-        self.call(self.root, rpc.MetadataRequest(["__groups", "__transactions"]))
+        self.call(self.root, rpc_metadata.MetadataRequest(["__groups", "__transactions"]))
         self.until(lambda: all(each.node.serving for each in self.broker(0).replicas))
         topics = self.broker(0).image.topics
         self.groups, self.transactions = topics["__groups"].topic_id, topics["__transactions"].topic_id
@@ -96,8 +96,8 @@ def tasks_of(world, producer):
 
 
 def offsets_of(world, producer):
-    offsets = [rpc.GroupOffset(world.topic_id, 0, 1)]
-    return rpc.StageOffsetsRequest(world.groups, 0, GROUP, "", -1, *producer, offsets)
+    offsets = [rpc_groups.GroupOffset(world.topic_id, 0, 1)]
+    return rpc_groups.StageOffsetsRequest(world.groups, 0, GROUP, "", -1, *producer, offsets)
 
 
 @pytest.fixture(params=[tasks_of, offsets_of])
@@ -265,7 +265,7 @@ def test_broker_stops_reading_for_a_client_that_does_not_read_responses(world, k
         world.written(world.root, batch(b"x"))
     world.call(world.ann, world.open())
     (served,) = (each for each in world.broker(0).server.connections if not each.client.is_trusted)
-    request = rpc.FetchRequest(1_000, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
+    request = rpc_records.FetchRequest(1_000, 1 << 20, [rpc_records.FetchPartition(world.topic_id, 0, 0)])
     world.cluster.run(called(served.pause_writing), node=broker_name(0))
     # Resume reading, as if the following requests had arrived before the broker paused.
     served._read_pauses.resume(served._read_pauses.reasons)
@@ -296,7 +296,7 @@ def test_concurrent_disk_reads_per_connection_are_limited(world, monkeypatch):
 
     monkeypatch.setattr(fetch, "try_read", lambda *_: None)
     monkeypatch.setattr(fetch, "read", slowly)
-    request = rpc.FetchRequest(0, 1 << 20, [rpc.FetchPartition(world.topic_id, 0, 0)])
+    request = rpc_records.FetchRequest(0, 1 << 20, [rpc_records.FetchPartition(world.topic_id, 0, 0)])
     asked = [world.ask(world.ann, request) for _ in range(50)]
     assert all(len(world.answer(each)[1]) for each in asked)
     assert most == [8]
@@ -310,13 +310,13 @@ def test_concurrent_disk_reads_per_connection_are_limited(world, monkeypatch):
 
 def test_repeated_items_in_a_request_are_answered_once(world):
     set_acls(world.cluster, *READER, OWN_IDS)
-    offsets = [rpc.GroupOffset(world.topic_id, 0, 1)]
-    world.call(world.ann, rpc.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
+    offsets = [rpc_groups.GroupOffset(world.topic_id, 0, 1)]
+    world.call(world.ann, rpc_groups.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
     world.begin("ann-id")
     for request, field in (
-        (rpc.MetadataRequest([TOPIC] * 9), "topics"),
-        (rpc.DescribeGroupsRequest(world.groups, 0, [GROUP] * 9), "groups"),
-        (rpc.OffsetFetchRequest(world.groups, 0, GROUP, [(world.topic_id, 0)] * 9), "offsets"),
+        (rpc_metadata.MetadataRequest([TOPIC] * 9), "topics"),
+        (rpc_groups.DescribeGroupsRequest(world.groups, 0, [GROUP] * 9), "groups"),
+        (rpc_groups.OffsetFetchRequest(world.groups, 0, GROUP, [(world.topic_id, 0)] * 9), "offsets"),
         (txn.DescribeTransactionsRequest(world.transactions, 0, ["ann-id"] * 9), "transactions"),
     ):
         assert len(getattr(world.call(world.ann, request)[0], field)) == 1, request
@@ -327,14 +327,14 @@ def test_oversized_requests_are_rejected(world):
     put(world, 0, 1)
     world.call(world.ann, world.open())
     identity, many = world.begin("ann-id"), [f"ann-{number}" for number in range(1_000)]
-    member = rpc.GroupHeartbeatRequest(world.groups, 0, GROUP, "m", 0, 0, (TOPIC,), 9_000, 9_000)
+    member = rpc_groups.GroupHeartbeatRequest(world.groups, 0, GROUP, "m", 0, 0, (TOPIC,), 9_000, 9_000)
     enlist = txn.EnlistRequest(world.transactions, 0, "ann-id", *identity, [], [])
     settle = SettleTasksRequest(world.topic_id, GROUP, "w", [])
     verifier = Verifier(4096, bytes(2_000), bytes(32), bytes(32))
     for number, request in enumerate(
         (
-            rpc.MetadataRequest(["x" * (5 << 20)]),
-            rpc.MetadataRequest([TOPIC] * 100_001),
+            rpc_metadata.MetadataRequest(["x" * (5 << 20)]),
+            rpc_metadata.MetadataRequest([TOPIC] * 100_001),
             world.take(held=[HeldTasks(0, [(1, (1, 1) * 100_001)])]),
             world.take(held=[HeldTasks(0, [])] * 2),
             replace(settle, partitions=[SettledTasks(0, (), [(0, 0, 0)] * 100_001)]),
@@ -354,11 +354,11 @@ def test_oversized_requests_are_rejected(world):
 def test_no_offsets_are_stored_for_nonexistent_partitions(world):
     world.create("gone")
     gone = world.broker(0).image.topics["gone"].topic_id
-    world.call(world.root, rpc.DeleteTopicRequest("gone"))
+    world.call(world.root, rpc_metadata.DeleteTopicRequest("gone"))
 
     def commit(topic_id, partition):
-        offsets = [rpc.GroupOffset(topic_id, partition, 1, metadata="x" * 4_000)]
-        return world.refusal(rpc.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
+        offsets = [rpc_groups.GroupOffset(topic_id, partition, 1, metadata="x" * 4_000)]
+        return world.refusal(rpc_groups.OffsetCommitRequest(world.groups, 0, GROUP, "", -1, offsets))
 
     assert [commit(world.topic_id, 1), commit(b"?" * 16, 0), commit(gone, 1)] == [UnknownReplica] * 3
     assert [commit(world.topic_id, 0), commit(gone, 0)] == [None, None]

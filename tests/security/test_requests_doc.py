@@ -22,7 +22,7 @@ from raftlog.broker.requests.permissions import PERMISSIONS, ROLES, Needs
 from raftlog.config import BrokerConfig
 from raftlog.kafka.apis import APIS
 from raftlog.kafka.entities import _fields
-from raftlog.net import rpc
+from raftlog.net import rpc_groups, rpc_metadata
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import ONE_WAY, REQUESTS
 from tests.broker.broker_kit import World, batch
@@ -157,11 +157,11 @@ def world() -> Iterator[World]:
     with World(1, config=BrokerConfig(kafka_port=9092, internal_partitions=1)) as made:
         connection = made.dial(0)
         made.written(connection, batch(b"a"))
-        made.call(connection, rpc.MetadataRequest(["__groups", "__transactions"]))
+        made.call(connection, rpc_metadata.MetadataRequest(["__groups", "__transactions"]))
         made.until(lambda: all(each.node.serving for each in made.broker(0).replicas))
         ids = Places(made)
-        offsets = [rpc.GroupOffset(ids.topic, 0, 0)]
-        made.call(connection, rpc.OffsetCommitRequest(ids.groups, 0, GROUP, "", -1, offsets))
+        offsets = [rpc_groups.GroupOffset(ids.topic, 0, 0)]
+        made.call(connection, rpc_groups.OffsetCommitRequest(ids.groups, 0, GROUP, "", -1, offsets))
         made.call(connection, txn.InitTransactionsRequest(ids.transactions, 0, ID, 9_000))
         yield made
 

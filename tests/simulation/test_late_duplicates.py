@@ -9,7 +9,7 @@ import pytest
 
 from raftlog.errors import ConnectionLost, RequestTimeout, StorageFull
 from raftlog.net.handshake import encode_error
-from raftlog.net.rpc import Produced, ProduceResponse
+from raftlog.net.rpc_records import Produced, ProduceResponse
 from simulator.environment.loop import SimLoop
 from simulator.faults.late_duplicates import may_come_late, settle_batches
 

@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.broker.requests.dispatcher import RequestDispatcher
 from raftlog.broker.requests.permissions import PERMISSIONS, Needs
-from raftlog.net import rpc
+from raftlog.net import rpc_metadata, rpc_records
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.rpc_queues import DescribeQueuesRequest
 from simulator.run import Verdict, run_once
@@ -45,7 +45,9 @@ def test_empty_list_of_queues_is_not_a_violation(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.quick_cases("DeleteTopicRequest")
-@pytest.mark.parametrize("kind", [rpc.DeleteTopicRequest, rpc.MetadataRequest, rpc.ProduceRequest])
+@pytest.mark.parametrize(
+    "kind", [rpc_metadata.DeleteTopicRequest, rpc_metadata.MetadataRequest, rpc_records.ProduceRequest]
+)
 def test_a_missing_check_is_found(monkeypatch: pytest.MonkeyPatch, kind: type[Any]) -> None:
     monkeypatch.setitem(PERMISSIONS, kind, Needs())
     assert run_once(PROFILE).verdict is not Verdict.GOOD
@@ -62,7 +64,9 @@ def test_batches_that_are_written_without_a_check_are_found(monkeypatch: pytest.
     # Normally, fewer than one in a hundred messages is a write without acknowledgement, and a short run may
     # have none that reaches a leader. Let the user send nothing else.
     monkeypatch.setattr(restricted_client, "_ONE_WAY_CHANCE", 1.0)
-    monkeypatch.setattr(restricted_client, "ONE_WAY", {rpc.ProduceRequest.api: rpc.ProduceRequest})
+    monkeypatch.setattr(
+        restricted_client, "ONE_WAY", {rpc_records.ProduceRequest.api: rpc_records.ProduceRequest}
+    )
     result = run_once(PROFILE)
     assert result.verdict is Verdict.CORRECTNESS
     assert "stranger/" in result.text

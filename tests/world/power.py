@@ -17,7 +17,7 @@ from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Cla
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
 from raftlog.errors import RaftlogError
 from raftlog.net.network import real_runtime
-from raftlog.net.rpc import MetadataCommandRequest
+from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.identity import find_identity
 from raftlog.storage.real_disk import RealDisk

@@ -35,7 +35,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
-from raftlog.net.rpc import FormerDataRow, RemovedFolderRow, StartObstacle
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.actors")

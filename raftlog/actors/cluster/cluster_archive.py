@@ -22,7 +22,7 @@ from raftlog.broker.recovery.from_archive.archive_claim import ArchiveClaim, Cla
 from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, DataNotFound, ForeignDataDir
-from raftlog.net.rpc import MetadataCommandRequest
+from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.state.metadata import MetadataState
 from raftlog.storage.identity import Identity
 from raftlog.util.commands import shell_command

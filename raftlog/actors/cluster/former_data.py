@@ -34,7 +34,7 @@ from raftlog.archive.successor_offsets import read_successor_offsets, was_taken_
 from raftlog.broker.recovery.forced.loss_assessment import describe_replica
 from raftlog.broker.recovery.forced.recovery_notes import NOTES_PATH, RecoveryNote, parse_notes
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import FormerDataRow, RemovedFolderRow
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow
 from raftlog.storage.identity import IDENTITY_PATH, Identity, parse_identity
 from raftlog.storage.offline import read_offline
 from raftlog.storage.real_disk import RealDisk

@@ -30,7 +30,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 from raftlog.broker.coordinators.group_offsets import Decision, GroupRefusal
 from raftlog.broker.coordinators.group_update import TopicView, assignment_cost
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.state.command import CommandStruct
 from raftlog.state.groups import (

@@ -87,11 +87,11 @@ from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, fro
 from raftlog.broker.coordinators.heartbeat_steps import Admitted, Heartbeat, Step, admit, advance
 from raftlog.broker.coordinators.silent_owners import SilentOwners
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import (
+from raftlog.net.rpc import Empty
+from raftlog.net.rpc_groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     DeleteGroupRequest,
-    Empty,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     SilentOwner,

@@ -6,7 +6,7 @@ from raftlog.broker.coordinators.consumer_protocol import CONSUMER, assigned_par
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_offsets import FindTopic, offset_row
 from raftlog.broker.coordinators.topic_patterns import restrict
-from raftlog.net.rpc import GroupOffset, GroupRow, MemberRow
+from raftlog.net.rpc_groups import GroupOffset, GroupRow, MemberRow
 from raftlog.state.groups import ClassicGroup, Group, GroupsState, Key
 
 

@@ -12,12 +12,12 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar
 
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, subscribed_topics
 from raftlog.errors import ConfigError, GroupNotEmpty, RaftlogError, StaleMember, UnstableOffsets
-from raftlog.net.rpc import (
+from raftlog.net.rpc import Empty
+from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
     NO_MEMBER,
     NOT_COMMITTED,
     DeleteOffsetsRequest,
-    Empty,
     GroupOffset,
     OffsetCommitRequest,
     OffsetFetchRequest,

@@ -19,7 +19,7 @@ from raftlog.broker.coordinators.group_offsets import check_id, refusal, stale_m
 from raftlog.broker.coordinators.group_update import GroupUpdate
 from raftlog.broker.coordinators.topic_patterns import check_patterns
 from raftlog.errors import ConfigError
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import Key, Member, MemberState, Protocols, StaticMember, keys_of
 
 LEAVE_STATIC_EPOCH: Final = -2

@@ -53,7 +53,7 @@ from raftlog.broker.coordinators.heartbeat_steps import (
     Heartbeat,
     OwnedPartitions,
 )
-from raftlog.net.rpc import JOIN_EPOCH, GroupHeartbeatRequest
+from raftlog.net.rpc_groups import JOIN_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import GroupsState, Member, MemberState, StaticMember
 
 _NO_LEADER: Final = ""

@@ -21,7 +21,7 @@ from typing import Final
 
 from raftlog.broker.coordinators.group_offsets import refusal
 from raftlog.broker.coordinators.group_update import ASSIGNMENT_COST, TopicView
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.state.groups import Assignment
 
 MEMBERS_MAX: Final = 200

@@ -13,7 +13,7 @@ from itertools import chain, takewhile
 
 from raftlog.broker.coordinators.group_update import GroupUpdate
 from raftlog.broker.coordinators.topic_patterns import resolve
-from raftlog.net.rpc import SilentOwner
+from raftlog.net.rpc_groups import SilentOwner
 from raftlog.state.groups import Member
 
 

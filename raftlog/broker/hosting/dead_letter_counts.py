@@ -24,7 +24,7 @@ from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import CorruptBatch, RaftlogError
 from raftlog.model.runs import Runs
 from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX, dead_letter_admin_group
-from raftlog.net.rpc import OffsetFetchRequest
+from raftlog.net.rpc_groups import OffsetFetchRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, frame_length

@@ -31,7 +31,7 @@ from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.broker.replication.peers import Peers
 from raftlog.errors import Busy, ConnectionLost, RaftlogError, UnknownReplica
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import MetadataRequest
+from raftlog.net.rpc_metadata import MetadataRequest
 from raftlog.state.image import Partition, Topic
 from raftlog.state.metadata import METADATA_TOPIC_ID, MetadataState
 from raftlog.storage.replica_log import ReplicaLog

@@ -12,7 +12,7 @@ from typing import Any
 
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.broker.replication.replica import Replica
-from raftlog.net.rpc import PartitionRow, TopicRow
+from raftlog.net.rpc_metadata import PartitionRow, TopicRow
 from raftlog.state.image import Partition, Topic
 
 

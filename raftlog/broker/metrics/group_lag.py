@@ -26,7 +26,7 @@ from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
 from raftlog.model.mirror_notes import Note, decode_note, mirrored_topic
-from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
+from raftlog.net.rpc_status import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.record.gap import offsets_between
 from raftlog.state.groups import GroupsState
 from raftlog.state.image import Topic

@@ -12,7 +12,7 @@ only the reader knows when it began to read.
 from __future__ import annotations
 
 from raftlog.broker.partitions.record_replica import RecordReplica
-from raftlog.net.rpc import RemovedTombstones
+from raftlog.net.rpc_records import RemovedTombstones
 from raftlog.state.partition import NoteCompaction
 
 

@@ -37,7 +37,7 @@ from raftlog.model.task_records import (
     TOPIC_HEADER,
     result_key,
 )
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.record.codec import BatchBuilder
 from raftlog.state.image import Topic
 from raftlog.state.outbox import NO_WRITER, ResultsWritten

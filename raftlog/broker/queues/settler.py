@@ -20,8 +20,8 @@ from raftlog.broker.queues.task_table import TaskState, TaskTable
 from raftlog.broker.replication.replica import Done
 from raftlog.errors import RaftlogError, TaskLost
 from raftlog.model.runs import OFFSET_MAX, PackedRuns, Runs
-from raftlog.net.rpc import CommittedBefore
 from raftlog.net.rpc_queues import NO_WORKER
+from raftlog.net.rpc_records import CommittedBefore
 from raftlog.state.outbox import Result
 from raftlog.state.queues import (
     QueueState,

@@ -22,7 +22,7 @@ from typing import Any, Final
 from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
 from raftlog.config import BrokerConfig
-from raftlog.net.rpc import HEARTBEAT_RATE_FULL, HEARTBEAT_RATE_MINIMAL, HEARTBEAT_RATE_REDUCED, NEVER
+from raftlog.net.rpc_peers import HEARTBEAT_RATE_FULL, HEARTBEAT_RATE_MINIMAL, HEARTBEAT_RATE_REDUCED, NEVER
 from raftlog.raft.quorum import voter_ids
 from raftlog.state.metadata import MetadataState
 

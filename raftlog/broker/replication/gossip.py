@@ -17,7 +17,7 @@ from raftlog.broker.replication.contacts import Contacts
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.broker.replication.old_copies import OldCopyDetector
 from raftlog.broker.replication.peers import Address, Peers
-from raftlog.net.rpc import Addresses, BrokerLeaderships
+from raftlog.net.rpc_peers import Addresses, BrokerLeaderships
 from raftlog.storage.witnessed import JournalPosition
 
 _BATCH_DELAY_S: Final = 0.02

@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
-from raftlog.net.rpc import Addresses, BrokerLeaderships
+from raftlog.net.rpc_peers import Addresses, BrokerLeaderships
 from raftlog.state.image import Topic
 
 _BATCH_DELAY_S: Final = 0.02

@@ -40,8 +40,8 @@ from raftlog.broker.replication.peers import Peers
 from raftlog.broker.replication.replica import Replica
 from raftlog.broker.replication.stalls import StallWatch
 from raftlog.config import BrokerConfig
-from raftlog.net import rpc
-from raftlog.net.rpc import BrokerHeartbeat
+from raftlog.net import rpc_peers
+from raftlog.net.rpc_peers import BrokerHeartbeat
 from raftlog.raft.node import NEVER
 from raftlog.raft.types import Role
 from raftlog.storage.store import BrokerStore
@@ -219,9 +219,9 @@ class BrokerLiveness:
 
         self._rounds_per_silence_timeout: Final = self._silence_timeout_ms // self._heartbeat_ms
         self._rounds_per_heartbeat: Final = {
-            rpc.HEARTBEAT_RATE_FULL: 1,
-            rpc.HEARTBEAT_RATE_REDUCED: -(-self._rounds_per_silence_timeout // 2),  # Half, rounded up.
-            rpc.HEARTBEAT_RATE_MINIMAL: self._rounds_per_silence_timeout,
+            rpc_peers.HEARTBEAT_RATE_FULL: 1,
+            rpc_peers.HEARTBEAT_RATE_REDUCED: -(-self._rounds_per_silence_timeout // 2),  # Half, rounded up.
+            rpc_peers.HEARTBEAT_RATE_MINIMAL: self._rounds_per_silence_timeout,
         }
         """Maps each heartbeat rate to the number of rounds between two heartbeats at that rate."""
         self._round = 0
@@ -410,7 +410,7 @@ class BrokerLiveness:
         for broker_id, peer in self._peer_states.items():
             if peer.last_heartbeat_ms + peer.pause_ms <= cutoff_ms and not peer.is_silent:
                 peer.is_silent = True
-                contacts.set_requested_rate(broker_id, rpc.NEVER)
+                contacts.set_requested_rate(broker_id, rpc_peers.NEVER)
                 contacts.set_unreachable_report(broker_id, None)
                 self._wake_dependents(broker_id, now_ms)
 
@@ -442,7 +442,7 @@ class BrokerLiveness:
         self._recipients_by_round = [[] for _ in range(self._rounds_per_silence_timeout)]
         for broker_id, rate in sorted(heartbeat_rates.items()):
             interval = self._rounds_per_heartbeat[rate]
-            if rate == rpc.HEARTBEAT_RATE_REDUCED:
+            if rate == rpc_peers.HEARTBEAT_RATE_REDUCED:
                 # The interval is rounded up, but the first round must be early enough for a second to fit.
                 first_round = broker_id % (self._rounds_per_silence_timeout // 2)
             else:
@@ -485,7 +485,7 @@ class BrokerLiveness:
                 answered_ms = peer.answered_until(handled_until_ms)
                 peer.oldest_unacknowledged_ms = peer.oldest_unacknowledged_ms or handled_until_ms
 
-            rate = contacts.heartbeat_rates.get(broker_id, rpc.HEARTBEAT_RATE_MINIMAL)
+            rate = contacts.heartbeat_rates.get(broker_id, rpc_peers.HEARTBEAT_RATE_MINIMAL)
             skipped_rounds = self._rounds_per_heartbeat[rate] - 1
             heartbeat = BrokerHeartbeat(
                 retired=retired,
@@ -536,7 +536,7 @@ class BrokerLiveness:
             peer.heartbeat_to_acknowledge = now_ms, message.sent_ms
 
         contacts = self._contacts
-        requested_rate = message.wanted if message.wanted in self._rounds_per_heartbeat else rpc.NEVER
+        requested_rate = message.wanted if message.wanted in self._rounds_per_heartbeat else rpc_peers.NEVER
         contacts.set_requested_rate(broker_id, requested_rate)
         contacts.set_unreachable_report(broker_id, message.away)
 
@@ -688,9 +688,9 @@ def _reluctance_to_lead(store: BrokerStore) -> int:
     if store.should_hand_over:
         return 0
     if store.watchdog.is_unreliable:
-        return rpc.RELUCTANCE_RELAPSE
+        return rpc_peers.RELUCTANCE_RELAPSE
     if store.damage.has_damaged_segments:
-        return rpc.RELUCTANCE_DAMAGE
+        return rpc_peers.RELUCTANCE_DAMAGE
     return 0
 
 

@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raftlog.errors import CorruptFrame, ProtocolError
-from raftlog.net.rpc import RaftMessages
+from raftlog.net.rpc_peers import RaftMessages
 from raftlog.raft import types as t
 from raftlog.record.frame import Buffer, frame_length, split_frames
 

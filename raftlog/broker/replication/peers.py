@@ -29,7 +29,7 @@ from raftlog.net.connection import RpcConnection
 from raftlog.net.dialer import Dialer
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import OneWay
+from raftlog.net.rpc_peers import OneWay
 from raftlog.raft.types import AppendRequest, AppendResponse, InstallSnapshot, Message
 from raftlog.record.frame import Buffer
 

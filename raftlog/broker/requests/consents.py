@@ -10,7 +10,7 @@ from raftlog.broker.replication.leader_router import LeaderRouter
 from raftlog.errors import ConfigError, RaftlogError
 from raftlog.model.consents import ACCEPTED, LASTING_S, POWER, BlockedRange, KnownLoss, skip_report
 from raftlog.model.runs import Runs
-from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
+from raftlog.net.rpc_status import BrokerStatusRequest, ReplicaRow
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
 from raftlog.state.metadata_commands import ChangeKnownLosses, Command

@@ -18,7 +18,6 @@ from raftlog.broker.hosting.replica_table import ReplicaTable
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.errors import RaftlogError
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import BrokerRow, FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.net.rpc_cluster import (
     ImageRequest,
     ImageResponse,
@@ -26,6 +25,8 @@ from raftlog.net.rpc_cluster import (
     ReportRequest,
     ReportResponse,
 )
+from raftlog.net.rpc_metadata import BrokerRow
+from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.net.server import Reply
 from raftlog.record.frame import Buffer
 from raftlog.storage.store import BrokerStore

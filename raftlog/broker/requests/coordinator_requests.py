@@ -20,7 +20,7 @@ from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import COORDINATOR_TOPICS, GROUPS_TOPIC
 from raftlog.broker.requests.replies import respond, respond_with
 from raftlog.errors import InvalidTopic
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_groups
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.server import Reply, ServerConnection
 from raftlog.util.futures import settle
@@ -42,14 +42,18 @@ class CoordinatorRequests:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self.handlers: dict[type[Any], Handler] = {
-            rpc.GroupHeartbeatRequest: self._heartbeat,
-            rpc.OffsetCommitRequest: self._reply_when_committed(GroupReplica, GroupReplica.commit),
-            rpc.OffsetFetchRequest: self._reply_when_confirmed(GroupReplica, self._fetch_offsets),
-            rpc.DescribeGroupsRequest: self._reply_when_confirmed(GroupReplica, self._describe_groups),
-            rpc.DeleteGroupRequest: self._reply_when_committed(GroupReplica, GroupReplica.delete),
-            rpc.StageOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.stage),
-            rpc.DeleteOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.delete_offsets),
-            rpc.KeepOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.keep_offsets),
+            rpc_groups.GroupHeartbeatRequest: self._heartbeat,
+            rpc_groups.OffsetCommitRequest: self._reply_when_committed(GroupReplica, GroupReplica.commit),
+            rpc_groups.OffsetFetchRequest: self._reply_when_confirmed(GroupReplica, self._fetch_offsets),
+            rpc_groups.DescribeGroupsRequest: self._reply_when_confirmed(GroupReplica, self._describe_groups),
+            rpc_groups.DeleteGroupRequest: self._reply_when_committed(GroupReplica, GroupReplica.delete),
+            rpc_groups.StageOffsetsRequest: self._reply_when_committed(GroupReplica, GroupReplica.stage),
+            rpc_groups.DeleteOffsetsRequest: self._reply_when_committed(
+                GroupReplica, GroupReplica.delete_offsets
+            ),
+            rpc_groups.KeepOffsetsRequest: self._reply_when_committed(
+                GroupReplica, GroupReplica.keep_offsets
+            ),
             txn.InitTransactionsRequest: self._reply_when_committed(
                 TransactionReplica, TransactionReplica.init
             ),
@@ -100,7 +104,9 @@ class CoordinatorRequests:
 
     # -- groups ----------------------------------------------------------------------------------------------
 
-    def _heartbeat(self, request: rpc.GroupHeartbeatRequest, payload: memoryview, reply: Reply) -> None:
+    def _heartbeat(
+        self, request: rpc_groups.GroupHeartbeatRequest, payload: memoryview, reply: Reply
+    ) -> None:
         connection = reply.connection
         assert connection is not None, "an unanswered request has its connection"
         self._find(request, GroupReplica).heartbeat(
@@ -108,14 +114,14 @@ class CoordinatorRequests:
         )
 
     async def _fetch_offsets(
-        self, replica: GroupReplica, request: rpc.OffsetFetchRequest
-    ) -> rpc.OffsetFetchResponse:
+        self, replica: GroupReplica, request: rpc_groups.OffsetFetchRequest
+    ) -> rpc_groups.OffsetFetchResponse:
         await self._broker.outcomes.catch_up_groups(replica, (request.group_id,))
         return await replica.fetch(request)
 
     async def _describe_groups(
-        self, replica: GroupReplica, request: rpc.DescribeGroupsRequest
-    ) -> rpc.DescribeGroupsResponse:
+        self, replica: GroupReplica, request: rpc_groups.DescribeGroupsRequest
+    ) -> rpc_groups.DescribeGroupsResponse:
         await self._broker.outcomes.catch_up_groups(replica, request.groups or ())
         return await replica.describe(request)
 

@@ -47,7 +47,7 @@ from raftlog.broker.requests.status import (
     shown_settings,
 )
 from raftlog.errors import Busy, ConfigError, DamagedData, ProtocolError, RaftlogError, StorageFull
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_metadata, rpc_peers, rpc_records, rpc_status
 from raftlog.net.rpc_archive import (
     ArchivedRequest,
     ArchiveRequest,
@@ -98,18 +98,18 @@ class RequestDispatcher:
         self._broker = broker
         self._status_turns = TurnBudget()
         self._handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
-            rpc.ProduceRequest: self._produce,
-            rpc.FetchRequest: self._fetch,
-            rpc.ListOffsetsRequest: self._list_offsets,
-            rpc.ArchivedVolumesRequest: self._list_archived,
-            rpc.MetadataRequest: self._metadata,
-            rpc.CreateTopicRequest: self._create_topic,
-            rpc.DeleteTopicRequest: self._delete_topic,
-            rpc.InitProducerRequest: self._init_producer,
-            rpc.MetadataCommandRequest: self._metadata_command,
-            rpc.JoinRequest: self._join,
-            rpc.UpgradeRequest: self._upgrade,
-            rpc.BrokerStatusRequest: self._status,
+            rpc_records.ProduceRequest: self._produce,
+            rpc_records.FetchRequest: self._fetch,
+            rpc_records.ListOffsetsRequest: self._list_offsets,
+            rpc_records.ArchivedVolumesRequest: self._list_archived,
+            rpc_metadata.MetadataRequest: self._metadata,
+            rpc_metadata.CreateTopicRequest: self._create_topic,
+            rpc_metadata.DeleteTopicRequest: self._delete_topic,
+            rpc_metadata.InitProducerRequest: self._init_producer,
+            rpc_metadata.MetadataCommandRequest: self._metadata_command,
+            rpc_metadata.JoinRequest: self._join,
+            rpc_metadata.UpgradeRequest: self._upgrade,
+            rpc_status.BrokerStatusRequest: self._status,
             LogFramesRequest: self._serve_log_frames,
             SnapshotBytesRequest: self._serve_snapshot,
             SegmentBytesRequest: self._serve_segment,
@@ -124,9 +124,9 @@ class RequestDispatcher:
         self._partition_handlers: dict[
             type[Any], Callable[[Any, memoryview, Reply, FindReplica | None], None]
         ] = {
-            rpc.ProduceRequest: self._produce,
-            rpc.FetchRequest: self._fetch,
-            rpc.ListOffsetsRequest: self._list_offsets,
+            rpc_records.ProduceRequest: self._produce,
+            rpc_records.FetchRequest: self._fetch,
+            rpc_records.ListOffsetsRequest: self._list_offsets,
         }
         """The handlers of requests that name several partitions, where a user may be allowed to access only
         some.
@@ -210,7 +210,7 @@ class RequestDispatcher:
     def on_request(
         self, connection: ServerConnection, request: rpc.Request[Any], payload: memoryview, reply: Reply
     ) -> None:
-        if type(request) is rpc.MetadataRequest:
+        if type(request) is rpc_metadata.MetadataRequest:
             connection.note_activity(request.activity)
         if not connection.client.is_trusted:
             self._serve_user(connection, request, payload, reply)
@@ -299,7 +299,7 @@ class RequestDispatcher:
         about its tasks, or a message from another broker.
         """
         broker = self._broker
-        if type(message) is rpc.ProduceRequest:
+        if type(message) is rpc_records.ProduceRequest:
             find = broker.replicas.partition
             if not connection.client.is_trusted:
                 find = partial(self._find_permitted, connection, Operation.WRITE)
@@ -324,13 +324,13 @@ class RequestDispatcher:
             raise ProtocolError(
                 f"a peer that is connected as a {connection.peer.role} may not send {type(message).__name__}"
             )
-        if type(message) is rpc.RaftMessages:
+        if type(message) is rpc_peers.RaftMessages:
             broker.step(decode_messages(message, payload), connection.peer.broker_id)
-        elif type(message) is rpc.BrokerHeartbeat:
+        elif type(message) is rpc_peers.BrokerHeartbeat:
             broker.liveness.heartbeat_received(
                 connection.peer.broker_id, connection.peer.incarnation, message
             )
-        elif type(message) is rpc.Addresses:
+        elif type(message) is rpc_peers.Addresses:
             broker.gossip.heard(connection.peer.broker_id, connection.peer.incarnation, message)
 
     def on_close(self, connection: ServerConnection, error: Exception | None) -> None:
@@ -342,7 +342,7 @@ class RequestDispatcher:
 
     def _produce(
         self,
-        request: rpc.ProduceRequest,
+        request: rpc_records.ProduceRequest,
         payload: memoryview,
         reply: Reply,
         find: FindReplica | None = None,
@@ -376,7 +376,7 @@ class RequestDispatcher:
                 response.settle(number, None, RaftlogError(f"internal broker error: {bug!r}"))
 
     def _produce_unacknowledged(
-        self, message: rpc.ProduceRequest, payload: memoryview, find: FindReplica
+        self, message: rpc_records.ProduceRequest, payload: memoryview, find: FindReplica
     ) -> None:
         broker = self._broker
         try:
@@ -393,7 +393,11 @@ class RequestDispatcher:
                 logger.debug("broker %d drops an unacknowledged batch: %s", broker.broker_id, error)
 
     def _fetch(
-        self, request: rpc.FetchRequest, payload: memoryview, reply: Reply, find: FindReplica | None = None
+        self,
+        request: rpc_records.FetchRequest,
+        payload: memoryview,
+        reply: Reply,
+        find: FindReplica | None = None,
     ) -> None:
         connection = reply.connection
         quotas = self._broker.server.quotas
@@ -411,7 +415,7 @@ class RequestDispatcher:
 
     def _list_offsets(
         self,
-        request: rpc.ListOffsetsRequest,
+        request: rpc_records.ListOffsetsRequest,
         payload: memoryview,
         reply: Reply,
         find: FindReplica | None = None,
@@ -419,7 +423,9 @@ class RequestDispatcher:
         find = find or self._broker.replicas.partition
         self._broker.spawn(respond_with(reply, partial(list_offsets, self._broker, request, find)))
 
-    def _list_archived(self, request: rpc.ArchivedVolumesRequest, payload: memoryview, reply: Reply) -> None:
+    def _list_archived(
+        self, request: rpc_records.ArchivedVolumesRequest, payload: memoryview, reply: Reply
+    ) -> None:
         """Tell a client which archived volume files hold a range of a partition's offsets, and at which
         offset the partition's volume files end.
         """
@@ -435,20 +441,20 @@ class RequestDispatcher:
         if replica.machine.volumes:
             end = max(end, replica.machine.volumes[-1].end_offset)
 
-        async def list_volumes() -> rpc.ArchivedVolumesResponse:
+        async def list_volumes() -> rpc_records.ArchivedVolumesResponse:
             if archive is None:
-                return rpc.ArchivedVolumesResponse(volumes_end=end)
+                return rpc_records.ArchivedVolumesResponse(volumes_end=end)
             try:
                 volumes = await replica.find_volumes(request.start, request.end)
             except DamagedData as error:
                 raise Busy(f"{replica.name} is fetching its list of archived files; try again") from error
-            return rpc.ArchivedVolumesResponse(archive.bucket.url, volumes, end)
+            return rpc_records.ArchivedVolumesResponse(archive.bucket.url, volumes, end)
 
         self._broker.spawn(respond_with(reply, list_volumes))
 
     # -- metadata --------------------------------------------------------------------------------------------
 
-    def _metadata(self, request: rpc.MetadataRequest, payload: memoryview, reply: Reply) -> None:
+    def _metadata(self, request: rpc_metadata.MetadataRequest, payload: memoryview, reply: Reply) -> None:
         broker_id = self._broker.broker_id
         if broker_id not in self._broker.metadata.image.brokers:
             # The metadata predates this broker's registration, so a topic that it lacks may well exist.
@@ -463,12 +469,12 @@ class RequestDispatcher:
             reply.ok(self._metadata_response(request))
 
     async def _create_internal_topics(
-        self, missing: list[str], request: rpc.MetadataRequest
-    ) -> rpc.MetadataResponse:
+        self, missing: list[str], request: rpc_metadata.MetadataRequest
+    ) -> rpc_metadata.MetadataResponse:
         await self._broker.internal_topics.ensure(missing)
         return self._metadata_response(request)
 
-    def _metadata_response(self, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
+    def _metadata_response(self, request: rpc_metadata.MetadataRequest) -> rpc_metadata.MetadataResponse:
         """Describe the brokers and the requested topics, as this broker knows them."""
         broker = self._broker
         service = broker.metadata
@@ -496,7 +502,7 @@ class RequestDispatcher:
         if image.restores:
             rows = [_with_restore_status(image, row) for row in rows]
 
-        return rpc.MetadataResponse(
+        return rpc_metadata.MetadataResponse(
             cluster_id=broker.identity.cluster_id,
             brokers=[] if request.without_brokers else broker_rows(broker),
             topics=rows,
@@ -507,12 +513,16 @@ class RequestDispatcher:
             state=state,
         )
 
-    def _create_topic(self, request: rpc.CreateTopicRequest, payload: memoryview, reply: Reply) -> None:
+    def _create_topic(
+        self, request: rpc_metadata.CreateTopicRequest, payload: memoryview, reply: Reply
+    ) -> None:
         self._broker.metadata.create_topic(
             request, partial(self._respond_after_deletion_completes, request.name, reply)
         )
 
-    def _delete_topic(self, request: rpc.DeleteTopicRequest, payload: memoryview, reply: Reply) -> None:
+    def _delete_topic(
+        self, request: rpc_metadata.DeleteTopicRequest, payload: memoryview, reply: Reply
+    ) -> None:
         done = partial(self._respond_after_deletion_completes, request.name, reply)
         self._broker.metadata.delete_topic(request, done)
 
@@ -538,24 +548,28 @@ class RequestDispatcher:
         else:
             self._broker.spawn(respond_with(reply, wait))
 
-    def _init_producer(self, request: rpc.InitProducerRequest, payload: memoryview, reply: Reply) -> None:
+    def _init_producer(
+        self, request: rpc_metadata.InitProducerRequest, payload: memoryview, reply: Reply
+    ) -> None:
         if request.transactional_id is not None:
             raise ConfigError(
                 "an InitProducer request must not have a transactional id: send InitTransactions instead"
             )
         self._broker.spawn(respond_with(reply, self._allocate_producer_id))
 
-    async def _allocate_producer_id(self) -> rpc.InitProducerResponse:
-        return rpc.InitProducerResponse(await self._broker.metadata.producer_id(), 0)
+    async def _allocate_producer_id(self) -> rpc_metadata.InitProducerResponse:
+        return rpc_metadata.InitProducerResponse(await self._broker.metadata.producer_id(), 0)
 
     def _metadata_command(
-        self, request: rpc.MetadataCommandRequest, payload: memoryview, reply: Reply
+        self, request: rpc_metadata.MetadataCommandRequest, payload: memoryview, reply: Reply
     ) -> None:
         def done(result: Any, error: RaftlogError | None) -> None:
             if error is not None:
                 reply.fail(error)
             else:
-                reply.ok(rpc.MetadataCommandResponse(result, self._broker.metadata.image.applied_index))
+                reply.ok(
+                    rpc_metadata.MetadataCommandResponse(result, self._broker.metadata.image.applied_index)
+                )
 
         try:
             command = self._broker.metadata.image.codec.decode(payload)
@@ -565,20 +579,20 @@ class RequestDispatcher:
             check_topic(command.name, len(command.assignment), command.config, internal=command.internal)
         self._broker.metadata.replica.command(command, done)
 
-    def _upgrade(self, request: rpc.UpgradeRequest, payload: memoryview, reply: Reply) -> None:
+    def _upgrade(self, request: rpc_metadata.UpgradeRequest, payload: memoryview, reply: Reply) -> None:
         self._broker.metadata.upgrade(request, partial(respond, reply))
 
-    def _join(self, request: rpc.JoinRequest, payload: memoryview, reply: Reply) -> None:
+    def _join(self, request: rpc_metadata.JoinRequest, payload: memoryview, reply: Reply) -> None:
         self._broker.spawn(respond_with(reply, partial(self._add_broker, request)))
 
-    async def _add_broker(self, request: rpc.JoinRequest) -> rpc.JoinResponse:
+    async def _add_broker(self, request: rpc_metadata.JoinRequest) -> rpc_metadata.JoinResponse:
         if len(request.disk_id) != 16:
             raise ProtocolError(f"a disk id must have 16 bytes, got {len(request.disk_id)}")
         broker = self._broker
         added, initial_members = await broker.metadata.call(
             AddBroker(request.disk_id, request.node_id, request.zone, request.level)
         )
-        return rpc.JoinResponse(
+        return rpc_metadata.JoinResponse(
             added.broker_id, added.metadata_replica, initial_members, dict(broker.peers.addresses)
         )
 
@@ -619,25 +633,25 @@ class RequestDispatcher:
 
     # -- status ----------------------------------------------------------------------------------------------
 
-    def _status(self, request: rpc.BrokerStatusRequest, payload: memoryview, reply: Reply) -> None:
+    def _status(self, request: rpc_status.BrokerStatusRequest, payload: memoryview, reply: Reply) -> None:
         if request.topics is None:
             self._broker.spawn(self._reply_with_full_status(reply))
         else:
             self._broker.spawn(respond_with(reply, partial(self._status_of_topics, set(request.topics))))
 
-    async def _status_of_topics(self, topics: set[str]) -> rpc.BrokerStatusResponse:
+    async def _status_of_topics(self, topics: set[str]) -> rpc_status.BrokerStatusResponse:
         replicas = [replica for replica in self._broker.replicas if replica.log.spec.topic in topics]
         rows = await self._describe_replicas(replicas)
         rows += [row for row in out_of_service_rows(self._broker) if row.topic in topics]
         return self._status_of(rows)
 
-    def _status_of(self, rows: list[rpc.ReplicaRow]) -> rpc.BrokerStatusResponse:
+    def _status_of(self, rows: list[rpc_status.ReplicaRow]) -> rpc_status.BrokerStatusResponse:
         """Build the part of the broker's status that needs no I/O, with these rows for its replicas."""
         broker = self._broker
         totals = broker.counters.totals()
         version = software_version()
         fault = broker.store.fault
-        return rpc.BrokerStatusResponse(
+        return rpc_status.BrokerStatusResponse(
             broker=broker_row(broker),
             replicas=rows,
             clients=broker.client_ids(),
@@ -709,13 +723,13 @@ class RequestDispatcher:
             )
         )
 
-    async def _describe_replicas(self, replicas: list[Replica[Any]]) -> list[rpc.ReplicaRow]:
+    async def _describe_replicas(self, replicas: list[Replica[Any]]) -> list[rpc_status.ReplicaRow]:
         paced = self._status_turns.paced(replicas, _ROW_COST)
         return [replica_row(self._broker, replica) async for replica in paced]
 
     def _with_archive_status(
-        self, status: rpc.BrokerStatusResponse, archive: Archive | None
-    ) -> rpc.BrokerStatusResponse:
+        self, status: rpc_status.BrokerStatusResponse, archive: Archive | None
+    ) -> rpc_status.BrokerStatusResponse:
         """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown.
 
         A cluster claims its archive by writing cuts, so the age of its claim is that of its newest cut.
@@ -743,7 +757,9 @@ class RequestDispatcher:
         )
 
 
-def _requested_topics(image: MetadataState, request: rpc.MetadataRequest) -> tuple[list[Topic], list[str]]:
+def _requested_topics(
+    image: MetadataState, request: rpc_metadata.MetadataRequest
+) -> tuple[list[Topic], list[str]]:
     """Return the topics that a metadata request asks for, and the names to report as unknown."""
     if request.topics is None:
         names = image.topics if request.among is None else dict.fromkeys(request.among)
@@ -760,7 +776,7 @@ def _requested_topics(image: MetadataState, request: rpc.MetadataRequest) -> tup
     return topics, unknown
 
 
-def _with_restore_status(image: MetadataState, row: rpc.TopicRow) -> rpc.TopicRow:
+def _with_restore_status(image: MetadataState, row: rpc_metadata.TopicRow) -> rpc_metadata.TopicRow:
     """Add the source and the state of the restore to a topic's row, if a restore has created the topic."""
     restore = image.restores.get(row.topic_id)
     if restore is None:

@@ -11,7 +11,7 @@ from raftlog.broker.partitions.removed_tombstones import removed_tombstones
 from raftlog.broker.replication.wire_error import read_error
 from raftlog.broker.requests.reading import Found
 from raftlog.errors import PermissionDenied, RaftlogError
-from raftlog.net.rpc import FetchedPartition, FetchPartition
+from raftlog.net.rpc_records import FetchedPartition, FetchPartition
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.record.frame import Buffer
 from raftlog.storage.read_turns import PartialFrames

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.requests.fetch import FetchSession, PartitionBudget
 from raftlog.errors import PermissionDenied
-from raftlog.net.rpc import FetchRequest
+from raftlog.net.rpc_records import FetchRequest
 from raftlog.net.server import Reply
 from raftlog.storage.read_turns import ReadTurns
 from raftlog.telemetry.counters import Counters

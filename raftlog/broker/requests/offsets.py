@@ -13,7 +13,7 @@ from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.wire_error import read_error
 from raftlog.broker.requests.read_committed import readable_end
 from raftlog.errors import CorruptBatch, RaftlogError
-from raftlog.net import rpc
+from raftlog.net import rpc_records
 from raftlog.net.network import Runtime
 from raftlog.record.batch import iter_batches
 from raftlog.record.find_time import find_time
@@ -41,60 +41,63 @@ class FoundRecord(NamedTuple):
 
 
 async def list_offsets(
-    host: OffsetHost, request: rpc.ListOffsetsRequest, find: Callable[[bytes, int], PartitionReplica]
-) -> rpc.ListOffsetsResponse:
+    host: OffsetHost, request: rpc_records.ListOffsetsRequest, find: Callable[[bytes, int], PartitionReplica]
+) -> rpc_records.ListOffsetsResponse:
     """Answer all queries of a ListOffsets request.
 
     ``find`` returns this broker's replica of a partition, or raises the error to report for that partition.
     """
     searching = defaultdict[tuple[bytes, int], asyncio.Lock](asyncio.Lock)
 
-    async def answer(query: rpc.OffsetQuery) -> rpc.OffsetAnswer:
-        if query.timestamp_ms in (rpc.OFFSET_EARLIEST, rpc.OFFSET_LATEST):
+    async def answer(query: rpc_records.OffsetQuery) -> rpc_records.OffsetAnswer:
+        if query.timestamp_ms in (rpc_records.OFFSET_EARLIEST, rpc_records.OFFSET_LATEST):
             return await _answer_query(host, query, request.isolation, find)
         async with searching[query.topic_id, query.partition]:  # each search holds a batch in memory
             return await _answer_query(host, query, request.isolation, find)
 
     queries = dict.fromkeys(request.queries)
     answers = dict(zip(queries, await asyncio.gather(*map(answer, queries)), strict=True))
-    return rpc.ListOffsetsResponse([answers[query] for query in request.queries])
+    return rpc_records.ListOffsetsResponse([answers[query] for query in request.queries])
 
 
 async def _answer_query(
-    host: OffsetHost, query: rpc.OffsetQuery, isolation: int, find: Callable[[bytes, int], PartitionReplica]
-) -> rpc.OffsetAnswer:
+    host: OffsetHost,
+    query: rpc_records.OffsetQuery,
+    isolation: int,
+    find: Callable[[bytes, int], PartitionReplica],
+) -> rpc_records.OffsetAnswer:
     """Look up a partition's start, its end, or its first record at or after a timestamp. If no record is that
     recent, the answer is the end. Errors are returned in the answer.
     """
     try:
         replica = find(query.topic_id, query.partition)
-        if query.timestamp_ms == rpc.OFFSET_EARLIEST:
+        if query.timestamp_ms == rpc_records.OFFSET_EARLIEST:
             # Skip the leadership check with a quorum, which is too costly when a consumer starts with
             # thousands of partitions. A deposed leader may return a start offset that retention has already
             # passed. That is harmless, because any start offset can be outdated a moment after the response.
             begin = replica.machine.log_start
             replica.check_readable(begin)
-            return rpc.OffsetAnswer(None, begin, -1)
+            return rpc_records.OffsetAnswer(None, begin, -1)
 
-        if query.timestamp_ms == rpc.OFFSET_ID_CHECKSUMS:
-            return rpc.OffsetAnswer(None, await _find_id_checksums(replica), -1)
+        if query.timestamp_ms == rpc_records.OFFSET_ID_CHECKSUMS:
+            return rpc_records.OffsetAnswer(None, await _find_id_checksums(replica), -1)
 
         # A client that reads to the end must get every record that was acknowledged before this request,
         # including those acknowledged by a newer leader.
         await replica.confirm_leadership()
-        if query.timestamp_ms != rpc.OFFSET_LATEST:
+        if query.timestamp_ms != rpc_records.OFFSET_LATEST:
             record = await find_record(host, replica, query.timestamp_ms)
             if record is not None:
-                return rpc.OffsetAnswer(None, record.offset, record.timestamp_ms)
+                return rpc_records.OffsetAnswer(None, record.offset, record.timestamp_ms)
 
         # The answer also says where the committed records end, which may be behind an open transaction. The
         # scan finds that out if it is not known yet.
-        if isolation == rpc.READ_COMMITTED and replica.machine.open:
+        if isolation == rpc_records.READ_COMMITTED and replica.machine.open:
             await replica.held_back.scan()
         end = await find_end(host, replica, isolation)
-        return rpc.OffsetAnswer(None, end, -1, replica.held_back.committed_end)
+        return rpc_records.OffsetAnswer(None, end, -1, replica.held_back.committed_end)
     except RaftlogError as error:
-        return rpc.OffsetAnswer(read_error(error), -1, -1)
+        return rpc_records.OffsetAnswer(read_error(error), -1, -1)
 
 
 async def _find_id_checksums(replica: PartitionReplica) -> int:
@@ -111,7 +114,7 @@ async def _find_id_checksums(replica: PartitionReplica) -> int:
 
 async def find_end(host: OffsetHost, replica: PartitionReplica, isolation: int) -> int:
     """Return the offset after the last record that readers with this isolation level may see."""
-    if isolation == rpc.READ_COMMITTED and replica.machine.open:
+    if isolation == rpc_records.READ_COMMITTED and replica.machine.open:
         await host.outcomes.catch_up(replica)
     return readable_end(replica, isolation)
 

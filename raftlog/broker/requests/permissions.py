@@ -31,7 +31,7 @@ from raftlog.broker.requests.producer_claims import ProducerClaim
 from raftlog.errors import PermissionDenied, RaftlogError, UnknownReplica
 from raftlog.model.losses import DAMAGED, OTHER_GROUPS, Loss
 from raftlog.model.worker_status import WorkerReport, error_type_of
-from raftlog.net import rpc
+from raftlog.net import rpc, rpc_groups, rpc_metadata, rpc_peers, rpc_records, rpc_status
 from raftlog.net import rpc_archive as archive
 from raftlog.net import rpc_cluster as admin
 from raftlog.net import rpc_losses as losses
@@ -231,7 +231,7 @@ def _topic_ids(partitions: Iterable[Any] | None) -> Iterable[bytes]:
     return dict.fromkeys(each[0] if isinstance(each, tuple) else each.topic_id for each in partitions or ())
 
 
-def _check_subscribed_topics(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> None:
+def _check_subscribed_topics(user: UserAccess, request: rpc_groups.GroupHeartbeatRequest) -> None:
     for name in request.topics:
         if not is_pattern(name):
             user.check(READ, Resource.TOPIC, name)
@@ -242,7 +242,7 @@ def _check_processor_sources(user: UserAccess, request: processors.ReportWorkerR
         user.check(READ, Resource.TOPIC, name)
 
 
-def _check_may_create_internal_topics(user: UserAccess, request: rpc.MetadataRequest) -> None:
+def _check_may_create_internal_topics(user: UserAccess, request: rpc_metadata.MetadataRequest) -> None:
     """Check that the user may trigger the creation of the internal topics that it asks for.
 
     Clients find coordinators by requesting an internal topic's metadata, and the first request creates the
@@ -255,14 +255,14 @@ def _check_may_create_internal_topics(user: UserAccess, request: rpc.MetadataReq
 
 
 def _check_partitions_exist(
-    user: UserAccess, request: rpc.OffsetCommitRequest | rpc.StageOffsetsRequest
+    user: UserAccess, request: rpc_groups.OffsetCommitRequest | rpc_groups.StageOffsetsRequest
 ) -> None:
     """Reject offsets for partitions that do not exist, if the sender is not a member of the group.
 
     A group keeps its offsets for days, so made-up partitions would waste space. Members need no such check,
     because they can only commit for their own partitions.
     """
-    if request.member_id != rpc.NO_MEMBER:
+    if request.member_id != rpc_groups.NO_MEMBER:
         return
     for offset in request.offsets:
         topic = user.image.topic_by_id(offset.topic_id)
@@ -290,7 +290,7 @@ def _allow_own_password_or(other: PermissionCheck) -> PermissionCheck:
 # -- which producer a request names -------------------------------------------------------------------------
 
 
-def _producer_of_offsets(request: rpc.StageOffsetsRequest) -> ProducerClaim:
+def _producer_of_offsets(request: rpc_groups.StageOffsetsRequest) -> ProducerClaim:
     identity = Identity(request.producer_id, request.producer_epoch)
     return ProducerClaim(request.transactional_id, identity, groups=(request.group_id,))
 
@@ -305,7 +305,9 @@ def _producer_of_tasks(request: queues.SettleTasksRequest) -> ProducerClaim | No
 # -- what is changed in a request ----------------------------------------------------------------------------
 
 
-def _resolve_patterns(user: UserAccess, request: rpc.GroupHeartbeatRequest) -> rpc.GroupHeartbeatRequest:
+def _resolve_patterns(
+    user: UserAccess, request: rpc_groups.GroupHeartbeatRequest
+) -> rpc_groups.GroupHeartbeatRequest:
     """Restrict the request's topic patterns to the topics that the user may read."""
     is_readable = partial(user.allows, READ, Resource.TOPIC)
     return replace(request, topics=restrict(request.topics, user.image.topics, is_readable))
@@ -347,8 +349,8 @@ def _restrict_next_transaction(
 
 
 def _filter_metadata(
-    user: UserAccess, request: rpc.MetadataRequest, response: rpc.MetadataResponse
-) -> rpc.MetadataResponse:
+    user: UserAccess, request: rpc_metadata.MetadataRequest, response: rpc_metadata.MetadataResponse
+) -> rpc_metadata.MetadataResponse:
     """Remove from a metadata response what the user may not see.
 
     A denied topic that the request names is reported as refused whether it exists or not, so that its
@@ -373,7 +375,7 @@ def _filter_metadata(
     )
 
 
-def _filter_topic(user: UserAccess, row: rpc.TopicRow) -> rpc.TopicRow:
+def _filter_topic(user: UserAccess, row: rpc_metadata.TopicRow) -> rpc_metadata.TopicRow:
     if user.allows(DESCRIBE_CONFIGS, Resource.TOPIC, row.name):
         return row
     return replace(
@@ -381,21 +383,21 @@ def _filter_topic(user: UserAccess, row: rpc.TopicRow) -> rpc.TopicRow:
     )
 
 
-def _filter_broker(user: UserAccess, row: rpc.BrokerRow) -> rpc.BrokerRow:
+def _filter_broker(user: UserAccess, row: rpc_metadata.BrokerRow) -> rpc_metadata.BrokerRow:
     if user.allows(DESCRIBE, Resource.CLUSTER):
         return row
     return replace(row, node_id="", pid=0, pod="", worker_group="")
 
 
 def _filter_created_topic(
-    user: UserAccess, request: rpc.CreateTopicRequest, response: rpc.CreateTopicResponse
-) -> rpc.CreateTopicResponse:
+    user: UserAccess, request: rpc_metadata.CreateTopicRequest, response: rpc_metadata.CreateTopicResponse
+) -> rpc_metadata.CreateTopicResponse:
     return replace(response, topic=_filter_topic(user, response.topic))
 
 
 def _filter_status(
-    user: UserAccess, request: rpc.BrokerStatusRequest, response: rpc.BrokerStatusResponse
-) -> rpc.BrokerStatusResponse:
+    user: UserAccess, request: rpc_status.BrokerStatusRequest, response: rpc_status.BrokerStatusResponse
+) -> rpc_status.BrokerStatusResponse:
     """Remove from a broker's status what the user may not see. A user who may describe the cluster sees
     everything except other users' topics and, without a further permission, the settings.
     """
@@ -421,7 +423,7 @@ def _filter_status(
         )
 
     # Build a new response, so that only the fields named here reach a user who may not describe the cluster.
-    return rpc.BrokerStatusResponse(
+    return rpc_status.BrokerStatusResponse(
         broker=_filter_broker(user, response.broker),
         replicas=replicas,
         clients=[],
@@ -434,8 +436,8 @@ def _filter_status(
 
 
 def _filter_replicas(
-    user: UserAccess, rows: Iterable[rpc.ReplicaRow], *, shows_all: bool
-) -> list[rpc.ReplicaRow]:
+    user: UserAccess, rows: Iterable[rpc_status.ReplicaRow], *, shows_all: bool
+) -> list[rpc_status.ReplicaRow]:
     """Keep the rows that the user may see. ``shows_all`` is True if the user may describe the cluster."""
     replicas = []
     for row in rows:
@@ -458,7 +460,7 @@ def _sees_loss(user: UserAccess, loss: Loss) -> bool:
     return user.sees_topic(topic)
 
 
-def _filter_former_data(user: UserAccess, row: rpc.FormerDataRow) -> rpc.FormerDataRow:
+def _filter_former_data(user: UserAccess, row: rpc_status.FormerDataRow) -> rpc_status.FormerDataRow:
     ranges = [
         (topic, partition, start, end)
         for topic, partition, start, end in row.ranges
@@ -467,7 +469,7 @@ def _filter_former_data(user: UserAccess, row: rpc.FormerDataRow) -> rpc.FormerD
     return replace(row, ranges=ranges)
 
 
-def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
+def _without_offsets_and_sizes(row: rpc_status.ReplicaRow) -> rpc_status.ReplicaRow:
     """Return the row without the fields that reveal how much data the log holds."""
     return replace(
         row,
@@ -482,13 +484,13 @@ def _without_offsets_and_sizes(row: rpc.ReplicaRow) -> rpc.ReplicaRow:
         bytes_awaiting_room=0,
         blocked=(),
         accepted=(),
-        followers=[rpc.FollowerRow(each.broker, each.state, -1) for each in row.followers],
+        followers=[rpc_status.FollowerRow(each.broker, each.state, -1) for each in row.followers],
     )
 
 
 def _filter_offsets(
-    user: UserAccess, request: rpc.OffsetFetchRequest, response: rpc.OffsetFetchResponse
-) -> rpc.OffsetFetchResponse:
+    user: UserAccess, request: rpc_groups.OffsetFetchRequest, response: rpc_groups.OffsetFetchResponse
+) -> rpc_groups.OffsetFetchResponse:
     def is_shown(topic_id: bytes) -> bool:
         # A group may still have committed offsets for a topic that has been deleted. Show those offsets only
         # to administrators, who need them to restore the topic.
@@ -500,9 +502,9 @@ def _filter_offsets(
 
 
 def _filter_groups(
-    user: UserAccess, request: rpc.DescribeGroupsRequest, response: rpc.DescribeGroupsResponse
-) -> rpc.DescribeGroupsResponse:
-    return rpc.DescribeGroupsResponse(
+    user: UserAccess, request: rpc_groups.DescribeGroupsRequest, response: rpc_groups.DescribeGroupsResponse
+) -> rpc_groups.DescribeGroupsResponse:
+    return rpc_groups.DescribeGroupsResponse(
         [
             _filter_group(user, row)
             for row in response.groups
@@ -511,7 +513,7 @@ def _filter_groups(
     )
 
 
-def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
+def _filter_group(user: UserAccess, row: rpc_groups.GroupRow) -> rpc_groups.GroupRow:
     """Remove the topics that the user may not see from the description of a group, and mark the description
     as partial if the group reads any of them.
     """
@@ -532,7 +534,7 @@ def _filter_group(user: UserAccess, row: rpc.GroupRow) -> rpc.GroupRow:
     )
 
 
-def _filter_member(user: UserAccess, member: rpc.MemberRow) -> rpc.MemberRow:
+def _filter_member(user: UserAccess, member: rpc_groups.MemberRow) -> rpc_groups.MemberRow:
     def shown(assignment: dict[bytes, tuple[int, ...]]) -> dict[bytes, tuple[int, ...]]:
         return {
             topic_id: partitions
@@ -778,33 +780,35 @@ class _FilteredReply:
 
 PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] = {
     # Requests that write, read and delete records.
-    rpc.ProduceRequest: PerPartition(WRITE),
-    rpc.FetchRequest: PerPartition(READ),
-    rpc.ListOffsetsRequest: PerPartition(DESCRIBE),
-    rpc.ArchivedVolumesRequest: Needs(partition(READ)),
-    rpc.InitProducerRequest: Needs(cluster_or(IDEMPOTENT_WRITE, anywhere(WRITE, Resource.TOPIC))),
+    rpc_records.ProduceRequest: PerPartition(WRITE),
+    rpc_records.FetchRequest: PerPartition(READ),
+    rpc_records.ListOffsetsRequest: PerPartition(DESCRIBE),
+    rpc_records.ArchivedVolumesRequest: Needs(partition(READ)),
+    rpc_metadata.InitProducerRequest: Needs(cluster_or(IDEMPOTENT_WRITE, anywhere(WRITE, Resource.TOPIC))),
     admin.DeleteRecordsRequest: Needs(partition(DELETE)),
     # Requests that list, create, change and delete topics.
-    rpc.MetadataRequest: Needs(_check_may_create_internal_topics, show=_filter_metadata),
-    rpc.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_filter_created_topic),
-    rpc.DeleteTopicRequest: Needs(topic(DELETE)),
+    rpc_metadata.MetadataRequest: Needs(_check_may_create_internal_topics, show=_filter_metadata),
+    rpc_metadata.CreateTopicRequest: Needs(cluster_or(CREATE, topic(CREATE)), show=_filter_created_topic),
+    rpc_metadata.DeleteTopicRequest: Needs(topic(DELETE)),
     admin.ConfigureTopicRequest: Needs(topic(ALTER_CONFIGS)),
     admin.AlterTopicRequest: Needs(
         topic(ALTER),
         only_if(lambda request: request.replication_factor != admin.UNCHANGED, cluster(ALTER)),
     ),
     # Requests about consumer groups and their committed offsets.
-    rpc.GroupHeartbeatRequest: Needs(
+    rpc_groups.GroupHeartbeatRequest: Needs(
         group(READ),
-        only_if(lambda request: request.member_epoch != rpc.LEAVE_EPOCH, _check_subscribed_topics),
+        only_if(lambda request: request.member_epoch != rpc_groups.LEAVE_EPOCH, _check_subscribed_topics),
         change=_resolve_patterns,
     ),
-    rpc.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _check_partitions_exist),
-    rpc.OffsetFetchRequest: Needs(group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_filter_offsets),
-    rpc.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
-    rpc.KeepOffsetsRequest: Needs(group(READ)),
-    rpc.DeleteGroupRequest: Needs(group(DELETE)),
-    rpc.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
+    rpc_groups.OffsetCommitRequest: Needs(group(READ), topics(READ, "offsets"), _check_partitions_exist),
+    rpc_groups.OffsetFetchRequest: Needs(
+        group(DESCRIBE), topics(DESCRIBE, "partitions"), show=_filter_offsets
+    ),
+    rpc_groups.DescribeGroupsRequest: Needs(named(DESCRIBE, Resource.GROUP, "groups"), show=_filter_groups),
+    rpc_groups.KeepOffsetsRequest: Needs(group(READ)),
+    rpc_groups.DeleteGroupRequest: Needs(group(DELETE)),
+    rpc_groups.DeleteOffsetsRequest: Needs(group(DELETE), topics(READ, "partitions")),
     # Requests that show what groups and processors are doing.
     processors.ReportWorkerRequest: Needs(
         group(READ), _check_processor_sources, change=_restrict_dead_letter_topic
@@ -857,7 +861,7 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
         topics(READ, "queues"),
         named(READ, Resource.GROUP, "groups"),
     ),
-    rpc.StageOffsetsRequest: Needs(
+    rpc_groups.StageOffsetsRequest: Needs(
         group(READ), topics(READ, "offsets"), _check_partitions_exist, claim=_producer_of_offsets
     ),
     txn.EndTransactionRequest: Needs(transaction(WRITE), change=_restrict_next_transaction),
@@ -870,17 +874,17 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
         only_if(lambda request: request.hanging is not None, cluster(ALTER)),
     ),
     # Requests that inspect or administer the whole cluster.
-    rpc.BrokerStatusRequest: Needs(show=_filter_status),
+    rpc_status.BrokerStatusRequest: Needs(show=_filter_status),
     admin.DrainRequest: Needs(cluster(ALTER)),
-    rpc.UpgradeRequest: Needs(cluster(ALTER)),
+    rpc_metadata.UpgradeRequest: Needs(cluster(ALTER)),
     security.DescribeSecurityRequest: Needs(cluster(DESCRIBE)),
     security.AlterSecurityRequest: Needs(cluster(ALTER)),
     security.AlterUserRequest: Needs(_allow_own_password_or(cluster(ALTER))),
     security.AlterAclsRequest: Needs(cluster(ALTER)),
     security.AlterQuotaRequest: Needs(cluster(ALTER_CONFIGS)),
     # Internal requests, which need the cluster secret.
-    rpc.JoinRequest: TrustedOnly(("broker", "client", "controller")),
-    rpc.MetadataCommandRequest: TrustedOnly(("broker", "controller")),
+    rpc_metadata.JoinRequest: TrustedOnly(("broker", "client", "controller")),
+    rpc_metadata.MetadataCommandRequest: TrustedOnly(("broker", "controller")),
     admin.ImageRequest: TrustedOnly(("controller",)),
     admin.ReportRequest: TrustedOnly(("controller",)),
     repair.LogFramesRequest: TrustedOnly(),
@@ -899,9 +903,9 @@ PERMISSIONS: Final[dict[type[rpc.Struct], PerPartition | Needs | TrustedOnly]] =
     txn.OutcomesRequest: TrustedOnly(),
     txn.FindTransactionNumberRequest: TrustedOnly(),
     # Messages between brokers that have no response.
-    rpc.Addresses: TrustedOnly(),
-    rpc.RaftMessages: TrustedOnly(),
-    rpc.BrokerHeartbeat: TrustedOnly(),
+    rpc_peers.Addresses: TrustedOnly(),
+    rpc_peers.RaftMessages: TrustedOnly(),
+    rpc_peers.BrokerHeartbeat: TrustedOnly(),
 }
 """The permission rule for each type of request or one-way message."""
 ROLES: Final = {kind: rule.roles for kind, rule in PERMISSIONS.items() if isinstance(rule, TrustedOnly)}

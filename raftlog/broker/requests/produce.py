@@ -12,7 +12,7 @@ from typing import Any
 
 from raftlog.broker.replication.scheduler import ReplicaScheduler
 from raftlog.errors import ProtocolError, RaftlogError
-from raftlog.net.rpc import Produced, ProduceRequest, ProduceResponse
+from raftlog.net.rpc_records import Produced, ProduceRequest, ProduceResponse
 from raftlog.net.server import Reply
 
 

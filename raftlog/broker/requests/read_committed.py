@@ -12,7 +12,7 @@ from typing import Final
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.task_finder import batches_of
-from raftlog.net.rpc import READ_COMMITTED
+from raftlog.net.rpc_records import READ_COMMITTED
 from raftlog.record.batch import BatchHeader
 from raftlog.record.control import ANY_PRODUCER_ID, is_aborted
 from raftlog.record.frame import FRAME_HEADER_BYTES, Buffer, FrameKind, frame_length

@@ -23,8 +23,9 @@ from raftlog.broker.replication.replica import Replica
 from raftlog.model.consents import BlockedRange
 from raftlog.model.replica_faults import AMNESIAC, ReplicaFault
 from raftlog.model.runs import Runs
-from raftlog.net import rpc
-from raftlog.net.rpc import BrokerRow, ReplicaRow
+from raftlog.net import rpc_status
+from raftlog.net.rpc_metadata import BrokerRow
+from raftlog.net.rpc_status import ReplicaRow
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
@@ -255,7 +256,7 @@ def _record_figures(replica: PartitionReplica) -> _RecordFigures:
     )
 
 
-def _lagging_followers(broker: Broker, replica: Replica[Any]) -> list[rpc.FollowerRow]:
+def _lagging_followers(broker: Broker, replica: Replica[Any]) -> list[rpc_status.FollowerRow]:
     """Describe the followers that are unreachable or behind. Only a leader reports any."""
     node = replica.node
     if node.role is not Role.LEADER:
@@ -307,27 +308,27 @@ def forgets_task_ids(broker: Broker, replica: Replica[Any]) -> bool:
 
 def _follower_row(
     replica: Replica[Any], progress: Progress, broker_id: int, *, is_up: bool
-) -> rpc.FollowerRow:
+) -> rpc_status.FollowerRow:
     """Describe a follower on the broker ``broker_id`` as its leader sees it: what it is being sent, and how
     far it is behind.
     """
     node = replica.node
     snapshot = replica.snapshot_transfer.progress_of(progress.id)
     if not is_up or not progress.connected:
-        state = rpc.UNREACHABLE
+        state = rpc_status.UNREACHABLE
     elif progress.state is ProgressState.SNAPSHOT:
-        state = rpc.SNAPSHOT_WAITS if snapshot is None else rpc.SNAPSHOT
+        state = rpc_status.SNAPSHOT_WAITS if snapshot is None else rpc_status.SNAPSHOT
     elif progress.state is ProgressState.PROBE:
-        state = rpc.PROBING
+        state = rpc_status.PROBING
     else:
-        state = rpc.READING if progress.loading else rpc.SENDING
+        state = rpc_status.READING if progress.loading else rpc_status.SENDING
 
     # A ``match`` of 0 means that the leader has not found out yet where the logs agree, so the lag is unknown
     # (-1).
     behind = max(node.commit - progress.match, 0) if progress.match else -1
     is_new = progress.id in node.conf.learners
     snapshot_sent, snapshot_bytes = snapshot or (0, 0)
-    return rpc.FollowerRow(
+    return rpc_status.FollowerRow(
         broker=broker_id,
         state=state,
         behind=behind,

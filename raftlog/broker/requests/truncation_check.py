@@ -13,7 +13,7 @@ from __future__ import annotations
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import LogTruncated
-from raftlog.net.rpc import FetchPartition
+from raftlog.net.rpc_records import FetchPartition
 from raftlog.record.frame import FrameHeader, FrameKind
 from raftlog.storage.segments.segment import batch_base_offset
 

@@ -25,7 +25,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.process_client import HasProcessClient
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import READ_UNCOMMITTED
+from raftlog.net.rpc_records import READ_UNCOMMITTED
 from raftlog.record.gap import offsets_between
 
 RATE_S: Final = 60

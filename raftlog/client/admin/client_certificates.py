@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from raftlog.client.admin.display import Description
-from raftlog.net.rpc import BrokerStatusResponse
+from raftlog.net.rpc_status import BrokerStatusResponse
 
 
 class ClientCertificateDescription(Description, frozen=True):

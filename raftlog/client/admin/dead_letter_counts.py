@@ -11,7 +11,7 @@ from typing import Final
 from raftlog.client.admin.descriptions import DeadLetterCount
 from raftlog.client.cluster.cluster_client import REQUEST_TIMEOUT_S, ClusterClient
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import TopicRow
+from raftlog.net.rpc_metadata import TopicRow
 from raftlog.net.rpc_processors import CountDeadLettersRequest, CountDeadLettersResponse
 
 TIMEOUT_S: Final = 3.0

@@ -27,7 +27,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.model.mirror_notes import mirrored_topic
 from raftlog.model.worker_status import RUNNING, WorkerReport
-from raftlog.net.rpc import TopicRow
+from raftlog.net.rpc_metadata import TopicRow
 from raftlog.net.rpc_processors import GroupStatusRequest, GroupStatusRow, ProcessorRow, UnreadRow
 
 

@@ -65,23 +65,19 @@ from raftlog.errors import (
 )
 from raftlog.model.pipeline_layout import PipelineLayout, internal_topic_of, state_topic_of
 from raftlog.model.table_findings import TABLES_PREFIX, TABLES_RESET
-from raftlog.net.rpc import (
+from raftlog.net.rpc import NO_POINT, PointWanted, Request
+from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
     NO_MEMBER,
-    NO_POINT,
-    OFFSET_EARLIEST,
-    OFFSET_LATEST,
     DeleteGroupRequest,
     DescribeGroupsRequest,
     GroupOffset,
     GroupRow,
-    OffsetAnswer,
     OffsetCommitRequest,
     OffsetFetchRequest,
-    PointWanted,
-    Request,
-    TopicRow,
 )
+from raftlog.net.rpc_metadata import TopicRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, OffsetAnswer
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 from raftlog.record.gap import offsets_between

@@ -13,7 +13,7 @@ from typing import Final
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, coordinator
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import KeepOffsetsRequest
+from raftlog.net.rpc_groups import KeepOffsetsRequest
 
 log = logging.getLogger("raftlog.client")
 

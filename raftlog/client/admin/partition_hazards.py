@@ -22,7 +22,8 @@ from raftlog.model.pipeline_layout import group_of_state
 from raftlog.model.state_records import NO_STATE
 from raftlog.model.table_findings import has_upserts
 from raftlog.model.task_records import RESULTS_SUFFIX
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
+from raftlog.net.rpc_metadata import TopicRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.util.commands import shell_command
 from raftlog.util.names import name_with_suffix
 

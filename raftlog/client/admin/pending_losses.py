@@ -10,7 +10,8 @@ from raftlog.client.admin.display import Description
 from raftlog.client.cluster.leaderless import lost_power
 from raftlog.model.consents import covers
 from raftlog.model.runs import Runs
-from raftlog.net.rpc import ReplicaRow, TopicRow
+from raftlog.net.rpc_metadata import TopicRow
+from raftlog.net.rpc_status import ReplicaRow
 
 UNREADABLE: Final = "unreadable"
 UNPROVEN: Final = "unproven"

@@ -13,7 +13,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 
 from raftlog.model.replica_faults import WAITS_FOR_LEADER
-from raftlog.net.rpc import (
+from raftlog.net.rpc_status import (
     PROBING,
     READING,
     SNAPSHOT,

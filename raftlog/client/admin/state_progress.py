@@ -13,7 +13,7 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import PermissionDenied
 from raftlog.model.pipeline_layout import state_topic_of
 from raftlog.model.state_records import PROGRESS_KEY
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.batch import iter_batches
 from raftlog.record.control import is_aborted
 

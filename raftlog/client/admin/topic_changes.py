@@ -13,11 +13,8 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownTopic,
 )
-from raftlog.net.rpc import (
-    DeleteTopicRequest,
-    PointWanted,
-    Request,
-)
+from raftlog.net.rpc import PointWanted, Request
+from raftlog.net.rpc_metadata import DeleteTopicRequest
 from raftlog.util.names import validate_topic_name
 
 

@@ -52,18 +52,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
-    OFFSET_LATEST,
-    READ_UNCOMMITTED,
-    BrokerRow,
-    BrokerStatusRequest,
-    BrokerStatusResponse,
-    CreateTopicRequest,
-    CreateTopicResponse,
-    PointWanted,
-    TopicRow,
-    UpgradeRequest,
-)
+from raftlog.net.rpc import PointWanted
 from raftlog.net.rpc_cluster import (
     UNCHANGED,
     AlterTopicRequest,
@@ -73,6 +62,15 @@ from raftlog.net.rpc_cluster import (
     DrainRequest,
 )
 from raftlog.net.rpc_losses import AcknowledgeLossesRequest
+from raftlog.net.rpc_metadata import (
+    BrokerRow,
+    CreateTopicRequest,
+    CreateTopicResponse,
+    TopicRow,
+    UpgradeRequest,
+)
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_status import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command
 from raftlog.util.names import validate_topic_name

@@ -16,7 +16,7 @@ from raftlog.client.cluster.connections import Connections
 from raftlog.net.activity import ACTIVE_S, FINISHED, STILL_READING
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import ignore_exception
-from raftlog.net.rpc import MetadataRequest
+from raftlog.net.rpc_metadata import MetadataRequest
 
 CHECK_S: Final = 1.0
 """The interval between checks. A connection is reported as finished after a whole interval without use."""

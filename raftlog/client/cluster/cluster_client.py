@@ -45,7 +45,8 @@ from raftlog.errors import (
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import MetadataRequest, MetadataResponse, PartitionRow, Request, TopicRow, WireError
+from raftlog.net.rpc import Request, WireError
+from raftlog.net.rpc_metadata import MetadataRequest, MetadataResponse, PartitionRow, TopicRow
 from raftlog.record.frame import Buffer
 from raftlog.util.commands import for_cluster
 from raftlog.util.names import validate_topic_name

@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import ConfigError
-from raftlog.net.rpc import OffsetCommitRequest, StageOffsetsRequest
+from raftlog.net.rpc_groups import OffsetCommitRequest, StageOffsetsRequest
 from raftlog.record.partitioner import murmur2
 
 GROUPS_TOPIC: Final = "__groups"

@@ -20,7 +20,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.errors import RaftlogError
 from raftlog.model.replica_faults import WAITS_FOR_LEADER
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import BrokerStatusRequest, BrokerStatusResponse
+from raftlog.net.rpc_status import BrokerStatusRequest, BrokerStatusResponse
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")

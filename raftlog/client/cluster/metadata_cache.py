@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from typing import Any, Final, Protocol
 from weakref import WeakSet
 
-from raftlog.net.rpc import MetadataResponse, PartitionRow, TopicRow
+from raftlog.net.rpc_metadata import MetadataResponse, PartitionRow, TopicRow
 
 NO_LEADER: Final = -1
 

@@ -22,7 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import UNKNOWN_TERM
 from raftlog.client.consumer.open_records import OpenRecords
 from raftlog.errors import CorruptBatch, CorruptFrame
-from raftlog.net.rpc import OFFSET_EARLIEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST
 from raftlog.record.batch import COMPRESSION_MASK, BatchHeader
 from raftlog.record.codec import decode_batch, uncompressed
 from raftlog.record.control import is_aborted

@@ -36,7 +36,8 @@ from raftlog.client.consumer.offsets import (
 from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.config import ConsumerConfig
 from raftlog.errors import Closed, RaftlogError, UnknownPartition
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, PartitionRow
+from raftlog.net.rpc_metadata import PartitionRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.record.codec import decode_batch
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition

@@ -18,7 +18,7 @@ from raftlog.client.cluster.waiting import Deadline
 from raftlog.client.consumer.assigned_partition import AssignedPartition
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.errors import IncompleteRead, UnknownTopic
-from raftlog.net.rpc import SilentOwner
+from raftlog.net.rpc_groups import SilentOwner
 from raftlog.util.commands import shell_command
 
 log = logging.getLogger("raftlog.client")

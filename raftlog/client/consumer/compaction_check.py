@@ -13,7 +13,7 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.errors import OffsetOutOfRange, UnknownTopic
-from raftlog.net.rpc import ArchivedVolumesRequest
+from raftlog.net.rpc_records import ArchivedVolumesRequest
 from raftlog.record.types import TopicPartition
 
 

@@ -45,7 +45,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.model.losses import recovery_advice
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.codec import decode_batch
 from raftlog.record.lazy_records import LazyRecords, join_batches
 from raftlog.record.types import Record, TopicPartition

@@ -15,7 +15,7 @@ from typing import Any
 from raftlog.client.consumer.assigned_partition import AssignedPartition, FetchBuffer
 from raftlog.config import ConsumerConfig
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import FetchedPartition, FetchPartition, FetchRequest, FetchResponse
+from raftlog.net.rpc_records import FetchedPartition, FetchPartition, FetchRequest, FetchResponse
 
 
 @dataclass(eq=False, slots=True)

@@ -45,13 +45,13 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     READ_COMMITTED,
     FetchedPartition,
     FetchResponse,
-    GroupOffset,
 )
 
 DENIED_BACKOFF_S: Final = 1.0

@@ -45,7 +45,7 @@ from raftlog.errors import (
     RequestTimeout,
     StaleMember,
 )
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     GroupHeartbeatRequest,

@@ -23,13 +23,8 @@ from raftlog.errors import (
     RequestTimeout,
 )
 from raftlog.model.mirror_notes import Note, decode_note, mirror_group, position_after
-from raftlog.net.rpc import (
-    OFFSET_EARLIEST,
-    OFFSET_LATEST,
-    READ_COMMITTED,
-    READ_UNCOMMITTED,
-    DescribeGroupsRequest,
-)
+from raftlog.net.rpc_groups import DescribeGroupsRequest
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.record.batch import iter_batches
 from raftlog.record.types import TopicPartition
 from raftlog.util.commands import shell_command

@@ -21,7 +21,8 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.net.rpc import FetchedPartition, GroupOffset, OffsetCommitRequest, StageOffsetsRequest
+from raftlog.net.rpc_groups import GroupOffset, OffsetCommitRequest, StageOffsetsRequest
+from raftlog.net.rpc_records import FetchedPartition
 from raftlog.record.types import TopicPartition
 
 _Commit = TypeVar("_Commit", bound=OffsetCommitRequest | StageOffsetsRequest)

@@ -18,14 +18,14 @@ from raftlog.client.cluster.outages import inherits_deadline
 from raftlog.client.cluster.retry import BACKOFF, has_time_to_retry, is_retriable, retry
 from raftlog.errors import ConfigError, CorruptBatch, NotLeader, RaftlogError, UnknownReplica
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     READ_COMMITTED,
     READ_UNCOMMITTED,
     FetchPartition,
     FetchRequest,
-    GroupOffset,
     ListOffsetsRequest,
     OffsetAnswer,
     OffsetQuery,

@@ -29,7 +29,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.errors import IncompleteRead, RaftlogError
-from raftlog.net.rpc import OFFSET_LATEST, READ_COMMITTED, OffsetAnswer
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_COMMITTED, OffsetAnswer
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
 from raftlog.util.commands import shell_command
 

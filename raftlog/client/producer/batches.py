@@ -13,7 +13,7 @@ from raftlog.client.producer.delivery import Completion
 from raftlog.client.producer.gate import Gate
 from raftlog.client.producer.inflight_window import InflightWindow
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import ProducePartition
+from raftlog.net.rpc_records import ProducePartition
 from raftlog.record.batch import SEQUENCE_MODULUS, Compression, UnsealedBatch
 from raftlog.record.codec import BatchBuilder
 from raftlog.record.frame import Buffer

@@ -6,7 +6,7 @@ from typing import Final
 
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity
-from raftlog.net.rpc import CommittedBefore
+from raftlog.net.rpc_records import CommittedBefore
 
 TIMEOUT_MIN_S: Final = 0.001
 """The timeout of a request whose deadline has already passed. It is still sent once."""

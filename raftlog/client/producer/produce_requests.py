@@ -12,7 +12,7 @@ from raftlog.client.producer.batches import ProducerBatch
 from raftlog.errors import ProtocolError, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import Buffer
-from raftlog.net.rpc import ProducePartition, ProduceRequest, ProduceResponse
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest, ProduceResponse
 
 REQUEST_BYTES_MAX: Final = 1024 * 1024
 """A new request is started when the current one would exceed this size, because a broker handles a request

@@ -15,7 +15,8 @@ from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.cluster.producer_id_pool import Identity, Lease, PartitionKey
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc import CommittedBefore, InitProducerRequest
+from raftlog.net.rpc_metadata import InitProducerRequest
+from raftlog.net.rpc_records import CommittedBefore
 
 IDLE_S: Final = 3600.0
 """If a producer has not written to a partition for this long, it bumps its epoch before writing there again.

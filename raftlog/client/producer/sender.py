@@ -52,7 +52,7 @@ from raftlog.errors import (
     UnknownTopic,
 )
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import Produced, ProducePartition, ProduceResponse
+from raftlog.net.rpc_records import Produced, ProducePartition, ProduceResponse
 from raftlog.record.batch import Compression
 
 log = logging.getLogger("raftlog.client")

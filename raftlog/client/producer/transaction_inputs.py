@@ -16,7 +16,7 @@ from raftlog.client.producer.coordinator_session import CoordinatorSession
 from raftlog.client.producer.enlistments import Enlistments
 from raftlog.errors import TaskLost, UnknownTopic
 from raftlog.model.runs import PackedRuns
-from raftlog.net.rpc import GroupOffset, StageOffsetsRequest
+from raftlog.net.rpc_groups import GroupOffset, StageOffsetsRequest
 from raftlog.net.rpc_queues import SettledTasks, SettleTasksRequest
 from raftlog.record.types import TopicPartition
 

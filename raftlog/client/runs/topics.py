@@ -22,8 +22,10 @@ from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.config import DAY_MS
 from raftlog.errors import RaftlogError, UnknownTopic
-from raftlog.net.rpc import NO_POINT, OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, DeleteTopicRequest
+from raftlog.net.rpc import NO_POINT
 from raftlog.net.rpc_cluster import DeleteRecordsRequest
+from raftlog.net.rpc_metadata import DeleteTopicRequest
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 
 log = logging.getLogger("raftlog.client")
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.errors import CorruptBatch, RaftlogError, UnknownTopic
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.item import stored_record
 from raftlog.queues.browsing import read_from

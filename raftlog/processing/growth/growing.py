@@ -28,7 +28,8 @@ from raftlog.errors import (
 )
 from raftlog.model.pipeline_layout import pipeline_of, stage_of, state_topic_of
 from raftlog.model.state_records import REPLAY_EFFECTS
-from raftlog.net.rpc import GroupRow, TopicRow
+from raftlog.net.rpc_groups import GroupRow
+from raftlog.net.rpc_metadata import TopicRow
 from raftlog.processing.growth.marker import CHECK_S, PATIENCE_S, Move, describe, move_in, phase_in
 from raftlog.processing.growth.mover import Mover, Stopped
 from raftlog.processing.stateful_stage.progress_records import sources_of_state

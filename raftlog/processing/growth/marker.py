@@ -13,7 +13,7 @@ from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.model.state_records import MOVE_PREFIX
-from raftlog.net.rpc import DescribeGroupsRequest, GroupRow
+from raftlog.net.rpc_groups import DescribeGroupsRequest, GroupRow
 
 PATIENCE_S: Final = 10.0
 """A mover whose marker has not changed for this long counts as gone, and another worker takes over."""

@@ -23,8 +23,9 @@ from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, StateMi
 from raftlog.model.pipeline_layout import stage_of
 from raftlog.model.state_records import NO_STATE
 from raftlog.model.stateful import NEVER
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_cluster import AlterTopicRequest
+from raftlog.net.rpc_groups import GroupOffset, GroupRow, OffsetFetchRequest
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.engine.function import FUNCTION
 from raftlog.processing.growth.cutting import cut_block_record, cut_entry
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in

@@ -30,7 +30,7 @@ from raftlog.model.mirror_notes import (
     mirror_group,
     position_after,
 )
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.mirror.arguments import Mirror
 from raftlog.processing.mirror.kafka_client import KafkaClient, KafkaRecord
 from raftlog.record.batch import BatchHeader, Compression

@@ -24,7 +24,8 @@ from raftlog.client.work.dead_letters import (
 from raftlog.client.work.work import Stage, Work
 from raftlog.errors import RaftlogError
 from raftlog.model.pipeline_layout import state_topic_of
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, TopicRow
+from raftlog.net.rpc_metadata import TopicRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.stateful_stage.progress_records import read_batches
 from raftlog.processing.stateful_stage.topic import SEGMENT_BYTES
 from raftlog.processing.stored_state.layout import BlockHeader, block_header_in, is_watermark

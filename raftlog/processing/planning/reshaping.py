@@ -55,12 +55,9 @@ from raftlog.model.pipeline_layout import (
     state_topic_of,
 )
 from raftlog.model.state_records import REPLAY_EFFECTS
-from raftlog.net.rpc import (
-    OFFSET_EARLIEST,
-    OFFSET_LATEST,
-    DeleteOffsetsRequest,
-    TopicRow,
-)
+from raftlog.net.rpc_groups import DeleteOffsetsRequest
+from raftlog.net.rpc_metadata import TopicRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.engine.function import operator_for
 from raftlog.processing.growth.growing import Grower, needed_move
 from raftlog.processing.growth.marker import describe, move_in

@@ -19,7 +19,7 @@ from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import dead_letter_topic_for, exists
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import ConfigError
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.planning.internal_topics import Offsets, committed_in, offsets_at
 from raftlog.processing.stateful_stage.progress_records import read_batches, sources_of_state

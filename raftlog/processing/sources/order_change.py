@@ -35,8 +35,9 @@ from raftlog.errors import (
     PermissionDenied,
     RaftlogError,
 )
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, DescribeGroupsRequest
+from raftlog.net.rpc_groups import DescribeGroupsRequest
 from raftlog.net.rpc_queues import FINISHED, QueueRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.queues.browsing import PAGE_RECORDS, QueuePartition, read_from
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import Record

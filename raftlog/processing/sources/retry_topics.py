@@ -14,7 +14,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.work.retries import find_retry_topic
 from raftlog.client.work.work import Work
 from raftlog.errors import PermissionDenied, RaftlogError, UnknownTopic
-from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_LATEST
 from raftlog.queues.browsing import QueuePartition, record_at
 from raftlog.record.types import Record
 

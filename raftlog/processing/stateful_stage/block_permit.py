@@ -22,7 +22,7 @@ from raftlog.client.cluster.metadata_cache import PartitionView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.work.work import Work
 from raftlog.model.stateful import FOREVER, NEVER
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.processing.engine.call import AHEAD_MS
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.progress_records import read_batches, stored_progress

@@ -23,7 +23,8 @@ from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange
 from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.model.stateful import FOREVER, NEVER
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED, GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.engine.function import FUNCTION
 from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.stateful_stage.progress_records import (

@@ -20,7 +20,7 @@ from raftlog.client.work.work import Work
 from raftlog.config import ConsumerConfig
 from raftlog.errors import RaftlogError
 from raftlog.model.stateful import FOREVER, NEVER
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.event_time.idleness import Lookup, Observation, lookup_interval_ms
 from raftlog.processing.event_time.inputs import Input

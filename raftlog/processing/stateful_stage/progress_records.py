@@ -16,7 +16,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.work.retries import is_listed
 from raftlog.config import ConsumerConfig
 from raftlog.model.pipeline_layout import state_topic_of
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.processing.engine.function import NO_STATE
 from raftlog.processing.stored_state.layout import (
     PROGRESS_KEY,

@@ -21,7 +21,7 @@ from raftlog.client.consumer.compaction_check import compacted_beyond
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.client.consumer.missed_tombstones import MissedTombstones
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.net.rpc import OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_LATEST
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.event_time.inputs import Input

@@ -18,7 +18,7 @@ from raftlog.client.work.work import Work
 from raftlog.errors import StateMismatch
 from raftlog.model.pipeline_layout import late_topic_of, state_topic_of
 from raftlog.model.stateful import NEVER
-from raftlog.net.rpc import READ_COMMITTED
+from raftlog.net.rpc_records import READ_COMMITTED
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.stateful_stage.advice import Advice
 from raftlog.processing.stateful_stage.migration import StateMigration

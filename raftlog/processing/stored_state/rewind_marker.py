@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftlog.errors import StateMismatch
-from raftlog.net.rpc import GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
 from raftlog.util.commands import shell_command
 
 _PREFIX: Final = "raftlog: rewinding to "

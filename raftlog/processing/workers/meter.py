@@ -19,7 +19,7 @@ from raftlog.client.work.retries import find_retry_topic
 from raftlog.client.work.work import ProcessStats, Stage, Work
 from raftlog.errors import RaftlogError, UnknownQueue, UnknownTopic
 from raftlog.model.mirror_notes import mirrored_topic
-from raftlog.net.rpc import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
 from raftlog.record.gap import offsets_between
 
 log = logging.getLogger("raftlog.client")

@@ -21,7 +21,7 @@ from raftlog.broker.bootstrap import joining
 from raftlog.broker.bootstrap.founding import FoundingPlan, found
 from raftlog.broker.bootstrap.joining import JoiningPlan
 from raftlog.errors import DataDirLocked
-from raftlog.net.rpc import JoinRequest, JoinResponse
+from raftlog.net.rpc_metadata import JoinRequest, JoinResponse
 from raftlog.storage.real_disk import RealDisk
 from simulator.environment.loop import SimLoop
 

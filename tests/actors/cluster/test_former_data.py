@@ -19,7 +19,7 @@ from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.cli.main import app
 from raftlog.client.admin.health import check, judge
-from raftlog.net.rpc import RemovedFolderRow
+from raftlog.net.rpc_status import RemovedFolderRow
 from raftlog.testing import LocalCluster, local_cluster
 from tests.actors.old_disks import leave_old_disks
 from tests.ray.waiting import until

@@ -14,7 +14,7 @@ from raftlog.controller.reconcile import Policy
 from raftlog.errors import AuthenticationFailed, Busy, ForeignDataDir, RaftlogError, RequestTimeout
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import MetadataRequest, MetadataResponse
+from raftlog.net.rpc_metadata import MetadataRequest, MetadataResponse
 from raftlog.raft.types import Role
 from raftlog.state.metadata_commands import AllocateProducerIds, RemoveBroker
 from raftlog.storage.identity import find_identity

@@ -20,24 +20,26 @@ from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, partition_of
 from raftlog.errors import NotLeader, RaftlogError
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
-    READ_COMMITTED,
+from raftlog.net.rpc import Request
+from raftlog.net.rpc_groups import (
     DescribeGroupsRequest,
-    FetchPartition,
-    FetchRequest,
-    FetchResponse,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupOffset,
     GroupRow,
-    MetadataRequest,
     OffsetCommitRequest,
     OffsetFetchRequest,
     OffsetFetchResponse,
+    StageOffsetsRequest,
+)
+from raftlog.net.rpc_metadata import MetadataRequest
+from raftlog.net.rpc_records import (
+    READ_COMMITTED,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
     ProducePartition,
     ProduceRequest,
-    Request,
-    StageOffsetsRequest,
 )
 from raftlog.net.rpc_transactions import (
     DescribeTransactionsRequest,

@@ -12,7 +12,7 @@ from raftlog.broker.coordinators.group_offsets import Decision
 from raftlog.broker.coordinators.group_update import TopicView
 from raftlog.broker.coordinators.heartbeat_steps import Heartbeat
 from raftlog.errors import StaleMember
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest, GroupHeartbeatResponse
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FrameKind
 from raftlog.state.groups import CODEC, Command, Group, GroupsState, Key, Member, keys_of

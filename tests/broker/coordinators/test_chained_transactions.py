@@ -12,13 +12,8 @@ from msgspec.structs import replace
 from raftlog.broker.coordinators.transaction_coordinator import EPOCH_MAX, NeedsProducerId, Participants
 from raftlog.broker.coordinators.transaction_markers import TransactionMarkers
 from raftlog.errors import ConcurrentTransactions, InvalidTransaction, ProducerFenced, TransactionTimedOut
-from raftlog.net.rpc import (
-    CommittedBefore,
-    GroupOffset,
-    ProducePartition,
-    ProduceRequest,
-    StageOffsetsRequest,
-)
+from raftlog.net.rpc_groups import GroupOffset, StageOffsetsRequest
+from raftlog.net.rpc_records import CommittedBefore, ProducePartition, ProduceRequest
 from raftlog.net.rpc_transactions import ProducerIdentity
 from raftlog.record.control import Marker
 from raftlog.state.transactions import Cause, Identity, Phase, PutTransaction, TransactionsState

@@ -11,7 +11,7 @@ from raftlog.broker.coordinators.classic_group_coordinator import (
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.config import BrokerConfig
 from raftlog.errors import GroupNotEmpty, NotLeader
-from raftlog.net.rpc import DeleteOffsetsRequest
+from raftlog.net.rpc_groups import DeleteOffsetsRequest
 from tests.broker.broker_kit import TOPIC
 from tests.broker.coordinators.coordination_kit import GROUP, ClassicWorld
 

@@ -21,7 +21,8 @@ from raftlog.errors import (
     RaftlogError,
     TransactionTimedOut,
 )
-from raftlog.net.rpc import READ_UNCOMMITTED, GroupOffset, Produced
+from raftlog.net.rpc_groups import GroupOffset
+from raftlog.net.rpc_records import READ_UNCOMMITTED, Produced
 from raftlog.net.rpc_transactions import (
     EndTransactionRequest,
     EnlistRequest,

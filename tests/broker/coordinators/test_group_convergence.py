@@ -14,7 +14,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 from raftlog.broker.coordinators import group_offsets
 from raftlog.errors import RaftlogError, StaleMember
-from raftlog.net.rpc import GroupHeartbeatRequest, GroupHeartbeatResponse, GroupOffset, OffsetCommitRequest
+from raftlog.net.rpc_groups import (
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+    GroupOffset,
+    OffsetCommitRequest,
+)
 from raftlog.state.groups import GroupsState, keys_of
 from tests.broker.coordinators.group_world import GROUP, SESSION_MS, Consumer, World
 from tests.random_inputs import examples

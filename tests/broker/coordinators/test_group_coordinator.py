@@ -15,7 +15,7 @@ from raftlog.broker.coordinators.group_update import TopicView
 from raftlog.broker.coordinators.heartbeat_steps import Heartbeat
 from raftlog.errors import ConfigError, GroupNotEmpty, StaleMember, UnknownGroup
 from raftlog.net.catalogue import REQUESTS
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
     DeleteGroupRequest,
     GroupHeartbeatRequest,

@@ -19,7 +19,7 @@ from raftlog.errors import (
     UnknownGroup,
     UnstableOffsets,
 )
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
     NO_MEMBER,
     DeleteOffsetsRequest,

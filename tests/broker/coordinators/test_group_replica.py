@@ -22,20 +22,21 @@ from raftlog.errors import (
     UnknownGroup,
     from_wire,
 )
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
     DeleteGroupRequest,
     DeleteOffsetsRequest,
-    DeleteTopicRequest,
     DescribeGroupsRequest,
-    FetchPartition,
-    FetchRequest,
     GroupHeartbeatResponse,
     GroupOffset,
     GroupRow,
-    ListOffsetsRequest,
-    MetadataRequest,
     OffsetCommitRequest,
+)
+from raftlog.net.rpc_metadata import DeleteTopicRequest, MetadataRequest
+from raftlog.net.rpc_records import (
+    FetchPartition,
+    FetchRequest,
+    ListOffsetsRequest,
     OffsetQuery,
     ProducePartition,
     ProduceRequest,

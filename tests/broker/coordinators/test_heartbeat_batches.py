@@ -10,7 +10,7 @@ import pytest
 from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, Heartbeat, OwnedPartitions
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConfigError, LeadershipLost, NotLeader, StaleMember
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH
 from raftlog.state.command import CommandCodec
 from raftlog.state.groups import keys_of
 from simulator.environment.sim_cluster import broker_name

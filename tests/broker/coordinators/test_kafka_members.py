@@ -11,7 +11,7 @@ import pytest
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, Heartbeat, OwnedPartitions
 from raftlog.errors import StaleMember
-from raftlog.net.rpc import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest
+from raftlog.net.rpc_groups import JOIN_EPOCH, LEAVE_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import Key, keys_of
 from tests.broker.coordinators.group_world import GROUP, REBALANCE_MS, SESSION_MS, Consumer, World
 

@@ -25,7 +25,7 @@ from raftlog.broker.coordinators.heartbeat_steps import OwnedPartitions
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.errors import GroupNotEmpty, StaleMember
-from raftlog.net.rpc import LEAVE_EPOCH, GroupHeartbeatResponse
+from raftlog.net.rpc_groups import LEAVE_EPOCH, GroupHeartbeatResponse
 from raftlog.state.groups import keys_of
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC

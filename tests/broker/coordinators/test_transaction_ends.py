@@ -19,10 +19,7 @@ from raftlog.errors import (
     TransactionAborted,
     TransactionTimedOut,
 )
-from raftlog.net.rpc import (
-    DeleteTopicRequest,
-    InitProducerRequest,
-)
+from raftlog.net.rpc_metadata import DeleteTopicRequest, InitProducerRequest
 from raftlog.net.rpc_transactions import (
     AbortTransactionRequest,
     EnlistRequest,

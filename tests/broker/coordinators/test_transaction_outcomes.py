@@ -13,12 +13,12 @@ from raftlog.broker.coordinators.transaction_markers import TransactionMarkers
 from raftlog.broker.coordinators.transaction_outcomes import TransactionOutcomes
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.errors import NotLeader, RaftlogError
-from raftlog.net.rpc import (
+from raftlog.net.rpc_groups import DescribeGroupsRequest
+from raftlog.net.rpc_records import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
     READ_COMMITTED,
     READ_UNCOMMITTED,
-    DescribeGroupsRequest,
     ListOffsetsRequest,
     OffsetAnswer,
     OffsetQuery,

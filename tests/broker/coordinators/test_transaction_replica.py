@@ -19,11 +19,11 @@ from raftlog.errors import (
     UnstableOffsets,
     from_wire,
 )
-from raftlog.net.rpc import (
+from raftlog.net.rpc_metadata import InitProducerRequest
+from raftlog.net.rpc_records import (
     OFFSET_LATEST,
     READ_COMMITTED,
     READ_UNCOMMITTED,
-    InitProducerRequest,
     ListOffsetsRequest,
     OffsetQuery,
 )

@@ -14,14 +14,9 @@ from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_T
 from raftlog.errors import RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import (
-    GroupOffset,
-    OffsetFetchRequest,
-    ProducePartition,
-    ProduceRequest,
-    Request,
-    StageOffsetsRequest,
-)
+from raftlog.net.rpc import Request
+from raftlog.net.rpc_groups import GroupOffset, OffsetFetchRequest, StageOffsetsRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.net.rpc_transactions import (
     EndTransactionRequest,
     EnlistRequest,

@@ -27,8 +27,7 @@ from raftlog.errors import (
     TopicExists,
     UnknownTopic,
 )
-from raftlog.net.rpc import (
-    BrokerStatusRequest,
+from raftlog.net.rpc_metadata import (
     CreateTopicRequest,
     CreateTopicResponse,
     DeleteTopicRequest,
@@ -37,6 +36,7 @@ from raftlog.net.rpc import (
     MetadataRequest,
     MetadataResponse,
 )
+from raftlog.net.rpc_status import BrokerStatusRequest
 from raftlog.state.metadata_commands import (
     CODEC,
     AllocateProducerIds,

@@ -12,8 +12,10 @@ from raftlog.broker.metrics.broker_metrics import BrokerSampler
 from raftlog.broker.queues import custom_task_ids
 from raftlog.model.time_status import PartitionTime, TimeStatus
 from raftlog.model.worker_status import ProcessorSetup, WorkerReport
-from raftlog.net.rpc import BrokerStatusRequest, MetadataRequest, ProducePartition, ProduceRequest
+from raftlog.net.rpc_metadata import MetadataRequest
 from raftlog.net.rpc_processors import ReportWorkerRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
+from raftlog.net.rpc_status import BrokerStatusRequest
 from raftlog.state.metadata_commands import SetDraining
 from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue as c

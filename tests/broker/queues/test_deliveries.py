@@ -17,7 +17,6 @@ from raftlog.broker.queues.deliveries import CLAIM_MS
 from raftlog.broker.queues.task_queues import BROKEN_SESSION_MS, SILENT_SESSION_MS, TaskQueue
 from raftlog.errors import Busy, ConnectionLost, GroupNotEmpty, TaskLost
 from raftlog.model.runs import Runs
-from raftlog.net.rpc import CommittedBefore
 from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
 from raftlog.net.rpc_queues import (
     DELETE,
@@ -30,6 +29,7 @@ from raftlog.net.rpc_queues import (
     SettledTasks,
     SettleTasksRequest,
 )
+from raftlog.net.rpc_records import CommittedBefore
 from raftlog.net.server import ServerConnection
 from raftlog.storage.segments.segment import batch_base_offset
 from simulator.environment.sim_cluster import broker_name

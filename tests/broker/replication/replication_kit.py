@@ -9,7 +9,7 @@ from raftlog.client.producer.core import ProducerCore
 from raftlog.config import ProducerConfig
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
+from raftlog.net.rpc_status import BrokerStatusRequest, ReplicaRow
 from raftlog.state.image import Partition
 from raftlog.state.metadata_commands import AlterPartition, Command, TakeControl
 from simulator.environment.sim_cluster import PORT, broker_name

@@ -12,7 +12,7 @@ import pytest
 from raftlog.errors import ConfigError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
-from raftlog.net.rpc import BrokerStatusRequest, ReplicaRow
+from raftlog.net.rpc_status import BrokerStatusRequest, ReplicaRow
 from raftlog.raft.raw_node import RawNode
 from raftlog.raft.types import Role
 from raftlog.storage.manifest import load_manifest

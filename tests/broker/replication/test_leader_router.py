@@ -18,7 +18,8 @@ from raftlog.errors import (
     RequestTimeout,
     UnknownReplica,
 )
-from raftlog.net.rpc import Empty, MetadataRequest
+from raftlog.net.rpc import Empty
+from raftlog.net.rpc_metadata import MetadataRequest
 from raftlog.state.image import Partition, Topic
 from simulator.environment.loop import SimLoop
 from simulator.environment.sim_cluster import broker_name

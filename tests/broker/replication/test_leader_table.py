@@ -8,7 +8,7 @@ import pytest
 
 from raftlog.broker.replication.leader_table import LeaderTable
 from raftlog.config import BrokerConfig
-from raftlog.net.rpc import Addresses
+from raftlog.net.rpc_peers import Addresses
 from simulator.environment.loop import SimLoop
 from tests.broker.broker_kit import World
 

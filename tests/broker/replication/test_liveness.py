@@ -18,7 +18,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.config import BrokerConfig
 from raftlog.errors import ConnectionLost, StorageFailed
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import BrokerHeartbeat
+from raftlog.net.rpc_peers import BrokerHeartbeat
 from raftlog.raft.types import Role
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from raftlog.broker.replication.message_codec import decode_messages, encode_messages
 from raftlog.errors import ProtocolError
-from raftlog.net.rpc import Addresses, RaftMessages
+from raftlog.net.rpc_peers import Addresses, RaftMessages
 from raftlog.raft import types as t
 from raftlog.record.frame import FrameKind
 from tests.broker.broker_kit import World, batch

@@ -14,7 +14,7 @@ from raftlog.errors import AuthenticationFailed, ConnectionLost
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import Runtime
-from raftlog.net.rpc import Addresses, RaftMessages
+from raftlog.net.rpc_peers import Addresses, RaftMessages
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.raft.types import AppendResponse, Heartbeat
 from simulator.environment.loop import SimLoop

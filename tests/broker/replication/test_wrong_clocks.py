@@ -10,7 +10,7 @@ import pytest
 
 from raftlog.broker.replication import replica as replica_module
 from raftlog.config import DAY_MS, BrokerConfig
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import batch
 from tests.broker.coordinators.coordination_kit import CoordinatedWorld

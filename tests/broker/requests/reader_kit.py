@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.config import BrokerConfig
-from raftlog.net.rpc import READ_COMMITTED, FetchPartition, FetchRequest
+from raftlog.net.rpc_records import READ_COMMITTED, FetchPartition, FetchRequest
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import decode_batch
 from raftlog.storage.config import StorageConfig

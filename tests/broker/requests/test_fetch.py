@@ -10,16 +10,16 @@ from raftlog.broker.requests import fetch, fetch_response
 from raftlog.errors import LeadershipLost, RaftlogError, from_wire
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import FRAME_BYTES_MAX
-from raftlog.net.rpc import (
+from raftlog.net.rpc import WireError
+from raftlog.net.rpc_metadata import DeleteTopicRequest
+from raftlog.net.rpc_records import (
     OFFSET_EARLIEST,
     OFFSET_LATEST,
-    DeleteTopicRequest,
     FetchPartition,
     FetchRequest,
     FetchResponse,
     ListOffsetsRequest,
     OffsetQuery,
-    WireError,
 )
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from tests.broker.broker_kit import RAW, World, batch, values_of

@@ -15,15 +15,15 @@ from raftlog.broker.requests import fetch_sessions
 from raftlog.broker.requests.fetch import PartitionBudget
 from raftlog.errors import from_wire
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
+from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
+from raftlog.net.rpc_metadata import DeleteTopicRequest
+from raftlog.net.rpc_records import (
     READ_COMMITTED,
     READ_UNCOMMITTED,
-    DeleteTopicRequest,
     FetchPartition,
     FetchRequest,
     FetchResponse,
 )
-from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
 from raftlog.state.partition import SetLogStart
 from tests.broker.broker_kit import World, batch, values_of
 

@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from raftlog.client.cluster.metadata_cache import MetadataCache, PartitionView
-from raftlog.net.rpc import MetadataRequest, MetadataResponse
+from raftlog.net.rpc_metadata import MetadataRequest, MetadataResponse
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED, ListOffsetsRequest, OffsetQuery
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_UNCOMMITTED, ListOffsetsRequest, OffsetQuery
 from raftlog.record.batch import Compression
 from raftlog.record.codec import BatchBuilder, encode_batch
 from raftlog.record.find_time import find_time

@@ -18,7 +18,7 @@ from raftlog.broker.coordinators.topic_patterns import (
 )
 from raftlog.broker.requests.permissions import PERMISSIONS, Needs, UserAccess
 from raftlog.errors import PermissionDenied
-from raftlog.net import rpc
+from raftlog.net import rpc_groups, rpc_metadata, rpc_records
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_transactions import EndTransactionRequest
 from raftlog.security.acls import Operation, Resource
@@ -60,8 +60,8 @@ def end_of(world: World, topic_id: bytes) -> int:
 def test_batches_for_permitted_topics_are_written(world: World, ann: RpcConnection) -> None:
     orders, secret = ids(world)
     before, data = end_of(world, orders), batch(b"a")
-    to = [rpc.ProducePartition(each, 0) for each in (secret, orders, secret)]
-    _, errors = outcome(world, ann, rpc.ProduceRequest(to, [len(data)] * 2), [data] * 3)
+    to = [rpc_records.ProducePartition(each, 0) for each in (secret, orders, secret)]
+    _, errors = outcome(world, ann, rpc_records.ProduceRequest(to, [len(data)] * 2), [data] * 3)
     assert refusals(errors) == [REFUSED, REFUSED]
     world.until(lambda: end_of(world, orders) == before + 1)
     assert end_of(world, secret) == 0
@@ -70,8 +70,8 @@ def test_batches_for_permitted_topics_are_written(world: World, ann: RpcConnecti
 def test_unauthorized_batches_without_acks_are_dropped(world: World, ann: RpcConnection) -> None:
     orders, secret = ids(world)
     before, data = end_of(world, orders), batch(b"a")
-    to = [rpc.ProducePartition(each, 0) for each in (secret, orders)]
-    world.tell(ann, rpc.ProduceRequest(to, [len(data)], acks=0), [data] * 2)
+    to = [rpc_records.ProducePartition(each, 0) for each in (secret, orders)]
+    world.tell(ann, rpc_records.ProduceRequest(to, [len(data)], acks=0), [data] * 2)
     world.until(lambda: end_of(world, orders) == before + 1)
     assert end_of(world, secret) == 0
 
@@ -84,8 +84,8 @@ def test_a_refused_fetch_counts_once(world: World, ann: RpcConnection, session: 
     audit = world.broker(0).access.audit
     before = audit.refusals.get("read", 0)
     for wanted in ([secret], [orders, secret]):
-        partitions = [rpc.FetchPartition(each, 0, 0) for each in wanted]
-        request = rpc.FetchRequest(0, 1 << 20, partitions, session=session)
+        partitions = [rpc_records.FetchPartition(each, 0, 0) for each in wanted]
+        request = rpc_records.FetchRequest(0, 1 << 20, partitions, session=session)
         _, errors = outcome(world, ann, request)
         assert refusals(errors) == [(Operation.READ, Resource.TOPIC, SECRET)]
         before += 1
@@ -97,8 +97,8 @@ def test_a_waiting_fetch_ends_when_its_permission_is_revoked(world: World, ann: 
     """The user was allowed to read the topic when the session began."""
     orders, _ = ids(world)
     trusted = world.dial(0)
-    wanted = rpc.FetchPartition(orders, 0, end_of(world, orders))
-    waiting = world.ask(ann, rpc.FetchRequest(20_000, 1 << 20, [wanted], session=1))
+    wanted = rpc_records.FetchPartition(orders, 0, end_of(world, orders))
+    waiting = world.ask(ann, rpc_records.FetchRequest(20_000, 1 << 20, [wanted], session=1))
     set_acls(world.cluster)
     world.written(trusted, batch(b"not for Ann"))
     answer, payload = world.answer(waiting)
@@ -108,34 +108,34 @@ def test_a_waiting_fetch_ends_when_its_permission_is_revoked(world: World, ann: 
 
 
 def test_errors_do_not_reveal_which_resources_exist(world: World, ann: RpcConnection) -> None:
-    answer, errors = outcome(world, ann, rpc.MetadataRequest([TOPIC, SECRET, "unknown"]))
+    answer, errors = outcome(world, ann, rpc_metadata.MetadataRequest([TOPIC, SECRET, "unknown"]))
     assert [row.name for row in answer.topics] == [TOPIC]
     assert answer.unknown_topics == []
     assert [name for _, _, name in refusals(errors)] == [SECRET, "unknown"]
     for name in (SECRET, "unknown"):
-        _, errors = outcome(world, ann, rpc.DeleteTopicRequest(name))
+        _, errors = outcome(world, ann, rpc_metadata.DeleteTopicRequest(name))
         assert refusals(errors) == [(Operation.DELETE, Resource.TOPIC, name)]
 
 
 def test_a_topic_id_does_not_reveal_the_topic_name(world: World, ann: RpcConnection) -> None:
     for topic_id in (ids(world)[1], b"?" * 16):
-        _, (error,) = outcome(world, ann, rpc.DescribeGroupsRequest(topic_id, 0))
+        _, (error,) = outcome(world, ann, rpc_groups.DescribeGroupsRequest(topic_id, 0))
         assert str(error) == f"this broker knows no topic with id {topic_id.hex()}"
 
 
 def test_settings_are_shown_only_to_authorized_users(world: World, ann: RpcConnection) -> None:
     world.create("set", config={"max_message_bytes": 5_000_000, "retention_ms": 1 << 40})
     set_acls(world.cluster, acl(Operation.DESCRIBE, Resource.TOPIC, "set"))
-    answer, _ = outcome(world, ann, rpc.MetadataRequest(["set"]))
+    answer, _ = outcome(world, ann, rpc_metadata.MetadataRequest(["set"]))
     assert answer.topics[0].config == {"max_message_bytes": 5_000_000}
     set_acls(world.cluster, acl(Operation.ALL, Resource.TOPIC, "set"))
-    answer, _ = outcome(world, ann, rpc.MetadataRequest(["set"]))
+    answer, _ = outcome(world, ann, rpc_metadata.MetadataRequest(["set"]))
     assert "retention_ms" in answer.topics[0].config
 
 
 def test_creating_the_groups_topic_on_first_use_needs_a_permission(world: World, ann: RpcConnection) -> None:
     """A metadata request for ``__groups`` would create that topic."""
-    _, errors = outcome(world, ann, rpc.MetadataRequest(["__groups"]))
+    _, errors = outcome(world, ann, rpc_metadata.MetadataRequest(["__groups"]))
     assert refusals(errors) == [(Operation.DESCRIBE, Resource.GROUP, "*")]
     assert "__groups" not in world.broker(0).metadata.image.topics
 
@@ -143,9 +143,9 @@ def test_creating_the_groups_topic_on_first_use_needs_a_permission(world: World,
 def test_without_acls_users_may_do_everything_but_what_brokers_do(world: World, ann: RpcConnection) -> None:
     set_acls(world.cluster)
     world.cluster.run(_drop_all_acls(world), node="broker-0")
-    _, errors = outcome(world, ann, rpc.MetadataRequest([SECRET]))
+    _, errors = outcome(world, ann, rpc_metadata.MetadataRequest([SECRET]))
     assert not errors
-    _, errors = outcome(world, ann, rpc.MetadataCommandRequest())
+    _, errors = outcome(world, ann, rpc_metadata.MetadataCommandRequest())
     assert [type(each) for each in errors] == [PermissionDenied]
 
 

@@ -20,7 +20,7 @@ from raftlog.errors import (
     UnknownProducer,
     UnknownReplica,
 )
-from raftlog.net.rpc import (
+from raftlog.net.rpc_records import (
     ListOffsetsRequest,
     OffsetQuery,
     ProducePartition,

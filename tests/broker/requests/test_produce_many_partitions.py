@@ -19,7 +19,7 @@ from raftlog.errors import (
 )
 from raftlog.net.budget import REQUEST_BYTES
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import ProducePartition, ProduceRequest, ProduceResponse
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest, ProduceResponse
 from tests.broker.broker_kit import RAW, World, batch
 
 PARTITIONS = 4

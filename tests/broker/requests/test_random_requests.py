@@ -20,33 +20,6 @@ from raftlog.model.worker_status import ProcessorSetup, WorkerReport
 from raftlog.net import rpc_points
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.connection import RpcConnection
-from raftlog.net.rpc import (
-    ArchivedVolumesRequest,
-    BrokerStatusRequest,
-    CommittedBefore,
-    CreateTopicRequest,
-    DeleteGroupRequest,
-    DeleteOffsetsRequest,
-    DeleteTopicRequest,
-    DescribeGroupsRequest,
-    FetchPartition,
-    FetchRequest,
-    GroupHeartbeatRequest,
-    GroupOffset,
-    InitProducerRequest,
-    JoinRequest,
-    KeepOffsetsRequest,
-    ListOffsetsRequest,
-    MetadataCommandRequest,
-    MetadataRequest,
-    OffsetCommitRequest,
-    OffsetFetchRequest,
-    OffsetQuery,
-    ProducePartition,
-    ProduceRequest,
-    StageOffsetsRequest,
-    UpgradeRequest,
-)
 from raftlog.net.rpc_archive import (
     ArchivedRequest,
     HoldRequest,
@@ -63,11 +36,31 @@ from raftlog.net.rpc_cluster import (
     ImageRequest,
     ReportRequest,
 )
+from raftlog.net.rpc_groups import (
+    DeleteGroupRequest,
+    DeleteOffsetsRequest,
+    DescribeGroupsRequest,
+    GroupHeartbeatRequest,
+    GroupOffset,
+    KeepOffsetsRequest,
+    OffsetCommitRequest,
+    OffsetFetchRequest,
+    StageOffsetsRequest,
+)
 from raftlog.net.rpc_losses import (
     AcceptLossesRequest,
     AcknowledgeLossesRequest,
     FindSkippedRequest,
     StoreLossRequest,
+)
+from raftlog.net.rpc_metadata import (
+    CreateTopicRequest,
+    DeleteTopicRequest,
+    InitProducerRequest,
+    JoinRequest,
+    MetadataCommandRequest,
+    MetadataRequest,
+    UpgradeRequest,
 )
 from raftlog.net.rpc_processors import (
     CountDeadLettersRequest,
@@ -85,6 +78,16 @@ from raftlog.net.rpc_queues import (
     SettleTasksRequest,
     TakeTasksRequest,
     TaskPermitsRequest,
+)
+from raftlog.net.rpc_records import (
+    ArchivedVolumesRequest,
+    CommittedBefore,
+    FetchPartition,
+    FetchRequest,
+    ListOffsetsRequest,
+    OffsetQuery,
+    ProducePartition,
+    ProduceRequest,
 )
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
@@ -108,6 +111,7 @@ from raftlog.net.rpc_security import (
     AlterUserRequest,
     DescribeSecurityRequest,
 )
+from raftlog.net.rpc_status import BrokerStatusRequest
 from raftlog.net.rpc_transactions import (
     AbortTransactionRequest,
     DescribeTransactionsRequest,

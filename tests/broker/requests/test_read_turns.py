@@ -9,7 +9,7 @@ from itertools import pairwise
 
 import pytest
 
-from raftlog.net.rpc import READ_COMMITTED, FetchRequest
+from raftlog.net.rpc_records import READ_COMMITTED, FetchRequest
 from raftlog.record.codec import encode_batch
 from raftlog.security.client_quotas import LOOP_TIME, ClientQuotas
 from raftlog.storage.read_turns import ReadTicket

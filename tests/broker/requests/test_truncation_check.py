@@ -12,7 +12,7 @@ from raftlog.broker.requests import truncation_check
 from raftlog.client.consumer.core import ConsumerCore
 from raftlog.config import ConsumerConfig
 from raftlog.errors import LogTruncated, OffsetOutOfRange
-from raftlog.net.rpc import FetchPartition
+from raftlog.net.rpc_records import FetchPartition
 from raftlog.record.gap import GAP_OFFSETS
 from raftlog.record.types import Record, TopicPartition
 from simulator.environment.disk import CrashMode

@@ -25,7 +25,8 @@ from raftlog.client.admin.health import Health, judge
 from raftlog.client.admin.pending_losses import PendingLoss
 from raftlog.config import BrokerConfig
 from raftlog.model.replica_faults import AMNESIAC
-from raftlog.net.rpc import BrokerRow, BrokerStatusResponse, StartObstacle
+from raftlog.net.rpc_metadata import BrokerRow
+from raftlog.net.rpc_status import BrokerStatusResponse, StartObstacle
 from raftlog.security.authority import VALIDITY, Authority
 from raftlog.testing.local_cluster import LocalCluster
 

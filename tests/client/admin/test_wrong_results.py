@@ -17,7 +17,8 @@ from raftlog.client.admin.health import wrong_results
 from raftlog.client.admin.readiness import why_not_ready
 from raftlog.errors import ConfigError
 from raftlog.model.table_findings import KINDS, format_findings
-from raftlog.net.rpc import BrokerRow, BrokerStatusResponse
+from raftlog.net.rpc_metadata import BrokerRow
+from raftlog.net.rpc_status import BrokerStatusResponse
 from raftlog.state.partition import PartitionState
 from raftlog.telemetry import catalogue
 from tests.client.admin.monitor_kit import store

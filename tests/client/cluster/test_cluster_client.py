@@ -31,17 +31,16 @@ from raftlog.errors import (
     UnknownReplica,
     UnknownTopic,
 )
-from raftlog.net.rpc import (
-    RPC_VERSION_MAX,
+from raftlog.net.rpc import RPC_VERSION_MAX
+from raftlog.net.rpc_metadata import (
     CreateTopicRequest,
     InitProducerRequest,
     MetadataRequest,
     MetadataResponse,
     PartitionRow,
-    ProducePartition,
-    ProduceRequest,
     TopicRow,
 )
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.record.codec import encode_batch
 from tests.client.fake_cluster import TOPIC, FakeBroker, SimWorld
 from tests.client.fake_partition import FakePartition

@@ -9,7 +9,7 @@ import pytest
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.connections import Bootstrap
 from raftlog.errors import Closed, RequestTimeout
-from raftlog.net.rpc import InitProducerRequest
+from raftlog.net.rpc_metadata import InitProducerRequest
 from tests.client.fake_cluster import TOPIC, SimWorld
 
 

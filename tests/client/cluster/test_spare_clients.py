@@ -13,7 +13,7 @@ from raftlog import Log
 from raftlog.client.cluster import process_client
 from raftlog.client.work.retries import find_retry_topic, retry_topic_for
 from raftlog.errors import AuthenticationFailed, RecordTooLarge
-from raftlog.net import rpc
+from raftlog.net import rpc_metadata
 from raftlog.net.connection import RpcConnection
 from tests.client.fake_cluster import lose_answer
 from tests.client.real_world import TOPIC, RealWorld, wait_until
@@ -51,7 +51,7 @@ def values_in(world: RealWorld) -> list[bytes]:
 def test_consecutive_tasks_share_a_connection_and_a_producer_id(world: RealWorld) -> None:
     connections = {send(copy_of(world.log)) for _ in range(3)}
     assert len(connections) == 1
-    assert world.cluster.count(rpc.InitProducerRequest) == 1
+    assert world.cluster.count(rpc_metadata.InitProducerRequest) == 1
 
 
 def test_a_retry_on_a_reused_connection_writes_no_duplicate(world: RealWorld) -> None:

@@ -12,7 +12,7 @@ import raftlog
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.coordinators.heartbeat_steps import LEAVE_STATIC_EPOCH, OwnedPartitions
 from raftlog.errors import IncompleteRead, RaftlogError, UnknownTopic
-from raftlog.net.rpc import JOIN_EPOCH, GroupHeartbeatRequest
+from raftlog.net.rpc_groups import JOIN_EPOCH, GroupHeartbeatRequest
 from simulator.environment.sim_cluster import broker_name
 from tests.client.idle_world import IdleWorld
 

@@ -25,7 +25,7 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from raftlog.net.rpc import FetchRequest, ListOffsetsRequest
+from raftlog.net.rpc_records import FetchRequest, ListOffsetsRequest
 from raftlog.record.codec import encode_batch
 from raftlog.record.types import Record, TopicPartition
 from tests.client.consumer_kit import TOPIC, consume, fill, numbered, poll_all, values

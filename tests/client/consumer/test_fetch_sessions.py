@@ -6,7 +6,7 @@ import asyncio
 
 from raftlog import aio
 from raftlog.errors import Busy
-from raftlog.net.rpc import FetchRequest
+from raftlog.net.rpc_records import FetchRequest
 from raftlog.record.types import TopicPartition
 from tests.client.consumer_kit import TOPIC, consume, fill, numbered, poll_all, values
 from tests.client.fake_cluster import SimWorld

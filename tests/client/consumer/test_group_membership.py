@@ -12,7 +12,7 @@ from raftlog import aio
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.group_membership import Membership
 from raftlog.errors import ConfigError, OffsetOutOfRange, RequestTimeout, StaleMember, UnknownPartition
-from raftlog.net.rpc import GroupOffset
+from raftlog.net.rpc_groups import GroupOffset
 from raftlog.record.types import Record, TopicPartition
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld, Reader
 

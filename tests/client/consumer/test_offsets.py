@@ -7,7 +7,7 @@ import asyncio
 from raftlog import aio
 from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.errors import RequestTimeout, UnknownTopic
-from raftlog.net.rpc import OFFSET_LATEST, ListOffsetsRequest
+from raftlog.net.rpc_records import OFFSET_LATEST, ListOffsetsRequest
 from tests.client.consumer_kit import TOPIC, consume, fill
 from tests.client.fake_cluster import SimWorld
 

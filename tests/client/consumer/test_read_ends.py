@@ -16,7 +16,7 @@ from raftlog.client.consumer.offsets import OffsetFinder
 from raftlog.client.consumer.read_ends import OWN_WAIT_S, QUIET_WAIT_S, ReadEnds
 from raftlog.data.spans import resolve
 from raftlog.errors import IncompleteRead
-from raftlog.net.rpc import ListOffsetsRequest
+from raftlog.net.rpc_records import ListOffsetsRequest
 from raftlog.net.rpc_transactions import DescribeTransactionsRequest, OpenTransactionsRequest
 from simulator.checks.bounded_reads import KINDS, BoundedReader
 from tests.client.idle_world import IdleWorld

@@ -12,7 +12,7 @@ import pytest
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.client.consumer.group_membership import positions_of
 from raftlog.errors import TransactionAborted
-from raftlog.net.rpc import GroupHeartbeatRequest
+from raftlog.net.rpc_groups import GroupHeartbeatRequest
 from tests.client.group_kit import GROUP, TOPIC, GroupWorld, Reader
 
 PARTITIONS = 500

@@ -25,7 +25,7 @@ from raftlog.errors import (
     UnknownProducer,
     UnknownTopic,
 )
-from raftlog.net.rpc import InitProducerRequest
+from raftlog.net.rpc_metadata import InitProducerRequest
 from tests.client.fake_cluster import (
     FAULTS,
     TOPIC,

@@ -29,7 +29,8 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from raftlog.net.rpc import InitProducerRequest, ProduceRequest
+from raftlog.net.rpc_metadata import InitProducerRequest
+from raftlog.net.rpc_records import ProduceRequest
 from tests.client.fake_cluster import (
     TOPIC,
     SimWorld,

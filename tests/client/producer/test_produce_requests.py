@@ -9,7 +9,7 @@ import pytest
 
 from raftlog.client.producer import produce_requests
 from raftlog.errors import Closed, DeliveryTimeout
-from raftlog.net.rpc import Produced, ProduceRequest, ProduceResponse
+from raftlog.net.rpc_records import Produced, ProduceRequest, ProduceResponse
 from raftlog.net.server import Reply
 from tests.client.fake_cluster import (
     FAULTS,

@@ -14,7 +14,7 @@ from raftlog import TopicPartition
 from raftlog.broker.requests import fetch_response
 from raftlog.data import sink, source
 from raftlog.errors import OffsetOutOfRange
-from raftlog.net.rpc import FetchedPartition, RemovedTombstones
+from raftlog.net.rpc_records import FetchedPartition, RemovedTombstones
 from tests.data.tables.lake_kit import Lake
 from tests.data.tables.local_kit import Feed, LocalDataset, kinds
 

@@ -25,7 +25,7 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from raftlog.net.rpc import ProducePartition, ProduceRequest
+from raftlog.net.rpc_records import ProducePartition, ProduceRequest
 from raftlog.processing.calling.output import Output
 from raftlog.record.batch import BATCH_BYTES_LIMIT, Compression
 from raftlog.record.codec import NO_TIMESTAMP, encode_batch

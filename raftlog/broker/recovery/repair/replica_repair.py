@@ -54,7 +54,7 @@ from raftlog.errors import CorruptFrame, DamagedData, NotLeader, ProtocolError, 
 from raftlog.model.consents import LASTING_S, BlockedRange, KnownLoss
 from raftlog.model.replica_faults import ReplicaFault
 from raftlog.model.runs import Runs
-from raftlog.net.rpc import MetadataRequest
+from raftlog.net.rpc_metadata import MetadataRequest
 from raftlog.net.rpc_repair import (
     LogFramesRequest,
     LogFramesResponse,

@@ -13,7 +13,8 @@ from raftlog.client.admin.previews.topics import unit_of
 from raftlog.client.admin.state_progress import stored_offsets
 from raftlog.client.admin.topics import Admin
 from raftlog.model.pipeline_layout import PipelineLayout
-from raftlog.net.rpc import NOT_COMMITTED, OFFSET_EARLIEST, GroupRow
+from raftlog.net.rpc_groups import NOT_COMMITTED, GroupRow
+from raftlog.net.rpc_records import OFFSET_EARLIEST
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name

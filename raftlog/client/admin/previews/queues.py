@@ -8,8 +8,8 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
 from raftlog.client.admin.previews.preview import Basis, Preview, format_count, topic_identity
 from raftlog.client.admin.queues import QueueDescription, QueueMethods
 from raftlog.client.consumer.offsets import OffsetFinder
-from raftlog.net.rpc import OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.net.rpc_queues import MOVE
+from raftlog.net.rpc_records import OFFSET_LATEST, READ_UNCOMMITTED
 
 
 class QueuePreviews(QueueMethods, OfCluster):

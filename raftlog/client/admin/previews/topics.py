@@ -13,8 +13,9 @@ from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster
 from raftlog.client.admin.previews.preview import Preview, format_count, topic_identity
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.admin.topics import Before, TopicMethods, check_replication_factor, setting_changes
-from raftlog.net.rpc import NO_POINT, CreateTopicRequest, Request, Struct
+from raftlog.net.rpc import NO_POINT, Request, Struct
 from raftlog.net.rpc_cluster import UNCHANGED, AlterTopicRequest, ConfigureTopicRequest
+from raftlog.net.rpc_metadata import CreateTopicRequest
 from raftlog.record.gap import offsets_between
 from raftlog.record.types import TopicPartition
 from raftlog.util.names import validate_topic_name

@@ -19,7 +19,7 @@ from raftlog.client.admin.topics import Admin
 from raftlog.controller.reconcile import Policy
 from raftlog.errors import ConfigError, TransactionAborted, UnknownTopic
 from raftlog.kafka.batches import FetchedBatches
-from raftlog.net.rpc import READ_COMMITTED
+from raftlog.net.rpc_records import READ_COMMITTED
 from raftlog.storage.read_turns import ReadTicket, ReadTurns
 from simulator.checks.accepted_loss import AcceptedLoss
 from simulator.environment.disk import CrashMode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftlog.errors import DamagedData, UnknownReplica
-from raftlog.net.rpc import DeleteTopicRequest
+from raftlog.net.rpc_metadata import DeleteTopicRequest
 from raftlog.storage.segments.damage import BrokenLog
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import TOPIC, World, batch
