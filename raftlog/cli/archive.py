@@ -13,15 +13,7 @@ import typer
 from raftlog.cli import points
 from raftlog.cli.advice import suggest
 from raftlog.cli.flags import flag_option
-from raftlog.cli.session import (
-    ClusterOption,
-    JsonOption,
-    connected,
-    print_json,
-    say,
-    session,
-    waiting_for,
-)
+from raftlog.cli.session import ClusterOption, JsonOption, connected, print_json, say, session, waiting_for
 from raftlog.cli.times import POINT_HELP
 from raftlog.errors import (
     AlreadyRunning,

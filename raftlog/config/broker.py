@@ -5,9 +5,7 @@ from __future__ import annotations
 from ipaddress import ip_address
 from typing import Annotated, Any, Final
 
-from pydantic import (
-    Field,
-)
+from pydantic import Field
 
 from raftlog.config import environment, kafka_settings
 from raftlog.config.base import DAY_MS, KIB, MIB, Settings

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Any, Literal, TypeAlias
 
-from pydantic import (
-    Field,
-)
+from pydantic import Field
 
 from raftlog.config import kafka_settings
 from raftlog.config.base import KIB, MIB, DeserializerField, Semantics, Settings

@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final, Literal
 
-from pydantic import (
-    Field,
-    InstanceOf,
-)
+from pydantic import Field, InstanceOf
 
 from raftlog.config.base import (
     MIB,

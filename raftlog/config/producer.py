@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeAlias
 
-from pydantic import (
-    Field,
-)
+from pydantic import Field
 
 from raftlog.config import kafka_settings
 from raftlog.config.base import (

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, Any, Literal, TypeAlias
 
-from pydantic import (
-    BeforeValidator,
-    Field,
-)
+from pydantic import BeforeValidator, Field
 
 from raftlog.config.base import ExceptionClasses, Rate, Settings
 from raftlog.model.queue_settings import STORED_NAMES

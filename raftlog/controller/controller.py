@@ -44,13 +44,7 @@ from raftlog.errors import RaftlogError, StaleController
 from raftlog.net.rpc_metadata import MetadataCommandRequest
 from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.state.metadata import MetadataState
-from raftlog.state.metadata_commands import (
-    AlterPartition,
-    Command,
-    RemoveBroker,
-    SetDraining,
-    TakeControl,
-)
+from raftlog.state.metadata_commands import AlterPartition, Command, RemoveBroker, SetDraining, TakeControl
 from raftlog.telemetry.logs import log_event
 
 logger = logging.getLogger("raftlog.controller")

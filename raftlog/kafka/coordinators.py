@@ -16,14 +16,7 @@ from kio.schema.errors import ErrorCode
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.broker.metadata.internal_topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC, partition_of
-from raftlog.errors import (
-    ConfigError,
-    NotLeader,
-    RaftlogError,
-    StaleMember,
-    StorageFailed,
-    StorageFull,
-)
+from raftlog.errors import ConfigError, NotLeader, RaftlogError, StaleMember, StorageFailed, StorageFull
 from raftlog.kafka.entities import response_to
 from raftlog.kafka.errors import error_code
 from raftlog.kafka.session import Session

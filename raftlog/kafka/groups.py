@@ -13,12 +13,7 @@ from uuid import UUID
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.broker.coordinators.classic_group_coordinator import (
-    JoinRequest,
-    MemberName,
-    Phase,
-    SyncRequest,
-)
+from raftlog.broker.coordinators.classic_group_coordinator import JoinRequest, MemberName, Phase, SyncRequest
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_replica import GroupReplica
 from raftlog.errors import ConfigError, PermissionDenied, RaftlogError, UnknownGroup

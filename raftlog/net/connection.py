@@ -9,13 +9,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from raftlog.errors import (
-    ConfigError,
-    ConnectionLost,
-    ProtocolError,
-    RaftlogError,
-    RequestTimeout,
-)
+from raftlog.errors import ConfigError, ConnectionLost, ProtocolError, RaftlogError, RequestTimeout
 from raftlog.net.activity import WORK_APIS
 from raftlog.net.catalogue import REQUESTS
 from raftlog.net.frames import UNDECODABLE, Buffer, Frame, Kind, encode_head

@@ -16,27 +16,13 @@ from msgspec.structs import replace
 from raftlog.client.admin.methods import CALL_TIMEOUT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
-from raftlog.client.work.dead_letters import (
-    DeadLetterTopics,
-    dead_letter_topic_for,
-    plain_dead_letter,
-)
+from raftlog.client.work.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
 from raftlog.client.work.work import Output
 from raftlog.config import QueueConfig
-from raftlog.errors import (
-    Closed,
-    ConfigError,
-    InvalidTopic,
-    PermissionDenied,
-    UnknownTopic,
-)
+from raftlog.errors import Closed, ConfigError, InvalidTopic, PermissionDenied, UnknownTopic
 from raftlog.model.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.net.network import ignore_exception
-from raftlog.net.rpc_queues import (
-    OPEN,
-    AlterQueueRequest,
-    AlterQueueResponse,
-)
+from raftlog.net.rpc_queues import OPEN, AlterQueueRequest, AlterQueueResponse
 from raftlog.queues.failures import WorkerFailures
 from raftlog.queues.results import ResultTopic
 from raftlog.queues.task_ids import TaskIds

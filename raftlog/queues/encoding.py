@@ -14,12 +14,7 @@ from pydantic import ValidationError
 
 from raftlog.client.producer.headers import above_all_limits, check_headers, read_headers
 from raftlog.client.work.runner import Raised, call_guarded
-from raftlog.errors import (
-    ConfigError,
-    DeserializationError,
-    InvalidRecord,
-    SerializationError,
-)
+from raftlog.errors import ConfigError, DeserializationError, InvalidRecord, SerializationError
 from raftlog.model.task_records import (
     DUE_HEADER,
     ID_HEADER,

@@ -16,11 +16,7 @@ from typing import Any, Final, Protocol
 from raftlog.client.cluster.cluster_client import OVERDUE_RESPONSE_S
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.retry import BACKOFF
-from raftlog.errors import (
-    NotLeader,
-    RaftlogError,
-    UnknownTopic,
-)
+from raftlog.errors import NotLeader, RaftlogError, UnknownTopic
 from raftlog.model.runs import Runs
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksRequest, TakeTasksResponse

@@ -42,10 +42,7 @@ from raftlog.net.rpc_queues import (
 from raftlog.queues.context import QueueContext
 from raftlog.queues.custom_ids import find_by_custom_id, is_valid_custom_id
 from raftlog.queues.default_group import check_default_group
-from raftlog.queues.outcomes import (
-    TaskCompletion,
-    TransactionalFinisher,
-)
+from raftlog.queues.outcomes import TaskCompletion, TransactionalFinisher
 from raftlog.queues.results import (
     EXPIRED,
     UNKNOWN,

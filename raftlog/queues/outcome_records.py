@@ -13,22 +13,12 @@ from typing import Any, Final
 from raftlog.client.admin.transactions import TransactionAdmin
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.producer.transaction_inputs import TaskOwner
-from raftlog.client.work.dead_letters import (
-    dead_letter_topic_for,
-    format_error,
-)
+from raftlog.client.work.dead_letters import dead_letter_topic_for, format_error
 from raftlog.client.work.work import Output
-from raftlog.errors import (
-    PermissionDenied,
-    RaftlogError,
-    TaskLost,
-    UnknownTopic,
-)
+from raftlog.errors import PermissionDenied, RaftlogError, TaskLost, UnknownTopic
 from raftlog.model.runs import Runs
 from raftlog.model.task_records import DONE, FAILED, token_of
-from raftlog.net.rpc_queues import (
-    transactional_id_of,
-)
+from raftlog.net.rpc_queues import transactional_id_of
 from raftlog.queues.context import QueueContext
 from raftlog.queues.failures import Retry
 from raftlog.queues.outcomes import (

@@ -18,9 +18,7 @@ import msgspec
 
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.producer.transaction_inputs import FinishedTasks
-from raftlog.client.work.dead_letters import (
-    format_error,
-)
+from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.runner import retry_signal
 from raftlog.client.work.work import Output
 from raftlog.errors import (

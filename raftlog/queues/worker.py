@@ -17,12 +17,7 @@ from typing import Final, Protocol
 from weakref import ref
 
 from raftlog.client.cluster.metadata_cache import TopicView
-from raftlog.errors import (
-    Closed,
-    ConfigError,
-    CorruptBatch,
-    RaftlogError,
-)
+from raftlog.errors import Closed, ConfigError, CorruptBatch, RaftlogError
 from raftlog.model.runs import Runs
 from raftlog.model.task_records import due_ms, priority_of
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksResponse

@@ -23,13 +23,7 @@ from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.codec import encode_batch
 from raftlog.record.types import TopicPartition
 from raftlog.restoring.copies import TopicCopy, in_parallel
-from raftlog.restoring.positions import (
-    Lineage,
-    moved_input,
-    moved_offset,
-    offsets_in,
-    progress_at,
-)
+from raftlog.restoring.positions import Lineage, moved_input, moved_offset, offsets_in, progress_at
 from raftlog.restoring.target import Target
 
 

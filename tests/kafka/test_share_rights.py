@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftlog.broker.requests import queue_permissions, queue_requests
+from raftlog.broker.requests import queue_admin_requests, queue_permissions
 from raftlog.config import BrokerConfig
 from raftlog.kafka import settings, share_sessions
 from raftlog.kafka.dead_letters import ACCEPTS_DEAD_LETTERS
@@ -149,7 +149,7 @@ def test_one_user_cannot_exhaust_the_share_sessions(world, monkeypatch):
 
 
 def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
-    for module in (queue_permissions, queue_requests):
+    for module in (queue_permissions, queue_admin_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
         queues = open_queue(world, group=f"g{number}")

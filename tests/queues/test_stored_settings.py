@@ -12,14 +12,7 @@ from msgspec.structs import replace
 
 from raftlog import serde
 from raftlog.broker.partitions.record_replica import ignore_result
-from raftlog.errors import (
-    ConfigError,
-    InvalidTopic,
-    RequestTimeout,
-    TaskCancelled,
-    TaskFailed,
-    UnknownTask,
-)
+from raftlog.errors import ConfigError, InvalidTopic, RequestTimeout, TaskCancelled, TaskFailed, UnknownTask
 from raftlog.model.queue_settings import StoredSettings
 from raftlog.model.task_records import DONE, STATE_HEADER, TOPIC_HEADER
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest

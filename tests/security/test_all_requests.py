@@ -12,24 +12,13 @@ import pytest
 from raftlog.config import BrokerConfig
 from raftlog.errors import PermissionDenied
 from raftlog.model.volume import Volume
-from raftlog.net import (
-    rpc_groups,
-    rpc_metadata,
-    rpc_queues,
-)
+from raftlog.net import rpc_groups, rpc_metadata, rpc_queues
 from raftlog.net import rpc_transactions as txn
 from raftlog.net.catalogue import REQUESTS
 from raftlog.security.acls import Operation, Permission, Resource
 from tests.broker.broker_kit import TOPIC, World, batch
 from tests.broker.users_kit import acl, dial_as, outcome, refusals, set_acls
-from tests.security.security_kit import (
-    CREATE,
-    GROUP,
-    ID,
-    NATIVE,
-    Places,
-    Row,
-)
+from tests.security.security_kit import CREATE, GROUP, ID, NATIVE, Places, Row
 from tools.reference.permissions import ALLOWS
 
 VOLUME: Final = Volume(1, 1, 1, 1, 1, 1, b"", 1, 1, 1, 1)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from raftlog import aio
 from raftlog.broker.queues import deliveries, settler, task_queues
-from raftlog.broker.requests import fetch, queue_permissions, queue_requests
+from raftlog.broker.requests import fetch, queue_admin_requests, queue_permissions
 from raftlog.client.admin.health.topics import unprotected_queues
 from raftlog.config import BrokerConfig, QueueConfig
 from raftlog.errors import ConfigError, InvalidTransaction, PermissionDenied, ProducerFenced, UnknownReplica
@@ -225,7 +225,7 @@ def test_queue_keeps_holding_back_retention_when_a_read_only_user_opens_it(world
 
 
 def test_one_user_cannot_exhaust_the_queues(world, monkeypatch):
-    for module in (queue_permissions, queue_requests):
+    for module in (queue_permissions, queue_admin_requests):
         monkeypatch.setattr(module, "QUEUES_MAX", 20)
     for number in range(18):
         world.call(world.ann, world.open(f"ann-{number}"))

@@ -36,12 +36,7 @@ from raftlog.security.acls import Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import User, Verifier
 from raftlog.state.command import ApplyMismatch, UnknownCommand, UnknownSnapshot
 from raftlog.state.image import Broker, Partition, Topic
-from raftlog.state.metadata import (
-    FEATURE_LEVEL_MAX,
-    FIRST_REPLICA_ID,
-    PRODUCER_ID_BLOCK_MAX,
-    MetadataState,
-)
+from raftlog.state.metadata import FEATURE_LEVEL_MAX, FIRST_REPLICA_ID, PRODUCER_ID_BLOCK_MAX, MetadataState
 from raftlog.state.metadata_commands import (
     CODEC,
     COMMANDS,

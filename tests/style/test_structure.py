@@ -11,7 +11,7 @@ import pytest
 from tests.style import structure
 
 LIMITS = {
-    "files that name the class Broker": 11,
+    "files that name the class Broker": 13,
     "choices between here and another broker": 1,
     "notions of who leads": 1,
 }

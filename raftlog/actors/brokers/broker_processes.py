@@ -19,22 +19,14 @@ from raftlog.actors.broker import BrokerActor, BrokerInfo, BrokerLaunch, find_br
 from raftlog.actors.brokers.start_error import StartError
 from raftlog.actors.cluster_spec import ClusterSpec
 from raftlog.actors.nodes.node_folders import join_cluster
-from raftlog.actors.nodes.node_inventory import (
-    NodeInventory,
-    RayNode,
-)
+from raftlog.actors.nodes.node_inventory import NodeInventory, RayNode
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, Actor, broker_options, probe_options
 from raftlog.archive.cuts import Cut, Tail
 from raftlog.broker.bootstrap.founding import FoundingPlan
 from raftlog.broker.bootstrap.joining import JoiningPlan
 from raftlog.controller.controller import ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, StartBroker
-from raftlog.errors import (
-    ClusterInUse,
-    DataDirLocked,
-    RaftlogError,
-    RequestTimeout,
-)
+from raftlog.errors import ClusterInUse, DataDirLocked, RaftlogError, RequestTimeout
 from raftlog.net.rpc_status import FormerDataRow, RemovedFolderRow, StartObstacle
 from raftlog.telemetry.logs import log_event
 

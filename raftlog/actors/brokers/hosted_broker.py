@@ -23,9 +23,7 @@ from raftlog.actors.broker import BrokerInfo, BrokerLaunch
 from raftlog.actors.brokers.own_session import enter_own_session
 from raftlog.actors.logs import log_to_file
 from raftlog.actors.metrics import RayMetrics, export
-from raftlog.actors.nodes.data_dirs import (
-    record_data_dir,
-)
+from raftlog.actors.nodes.data_dirs import record_data_dir
 from raftlog.actors.nodes.node_drain import wait_until_node_stops
 from raftlog.actors.nodes.node_folders import broker_folder
 from raftlog.actors.nodes.node_settings import settings_on_node

@@ -12,11 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 import ray
-from ray.exceptions import (
-    ActorDiedError,
-    GetTimeoutError,
-    RayError,
-)
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayError
 
 from raftlog.actors import uv_hook
 from raftlog.actors.broker import running_brokers

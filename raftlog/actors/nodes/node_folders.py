@@ -13,12 +13,7 @@ from typing import Final
 import msgspec
 import ray
 
-from raftlog.actors.nodes.data_dirs import (
-    Known,
-    check_location,
-    recorded_data_dirs,
-    resolve_data_dir,
-)
+from raftlog.actors.nodes.data_dirs import Known, check_location, recorded_data_dirs, resolve_data_dir
 from raftlog.actors.nodes.volatile_storage import Storage, storage_of
 from raftlog.broker.bootstrap.joining import JoiningPlan, join
 from raftlog.errors import DamagedData, DataDirError, ForeignDataDir

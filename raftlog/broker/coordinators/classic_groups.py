@@ -33,12 +33,7 @@ from raftlog.errors import RaftlogError
 from raftlog.net.rpc_groups import GroupOffset
 from raftlog.net.rpc_transactions import KafkaTransaction
 from raftlog.state.command import CommandStruct
-from raftlog.state.groups import (
-    BecomeClassicGroup,
-    ClassicGroup,
-    ClassicMember,
-    GroupsState,
-)
+from raftlog.state.groups import BecomeClassicGroup, ClassicGroup, ClassicMember, GroupsState
 from raftlog.state.transactions import Identity
 
 if TYPE_CHECKING:

@@ -78,11 +78,7 @@ from heapq import heappop, heappush
 from itertools import count, islice
 from typing import Final, NamedTuple
 
-from raftlog.broker.coordinators.group_offsets import (
-    EMPTY,
-    Decision,
-    raise_if_error,
-)
+from raftlog.broker.coordinators.group_offsets import EMPTY, Decision, raise_if_error
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, from_classic
 from raftlog.broker.coordinators.heartbeat_steps import Admitted, Heartbeat, Step, admit, advance
 from raftlog.broker.coordinators.silent_owners import SilentOwners
@@ -96,13 +92,7 @@ from raftlog.net.rpc_groups import (
     GroupHeartbeatResponse,
     SilentOwner,
 )
-from raftlog.state.groups import (
-    Command,
-    DeleteGroup,
-    GroupsState,
-    Member,
-    MemberState,
-)
+from raftlog.state.groups import Command, DeleteGroup, GroupsState, Member, MemberState
 
 BROKEN_SESSION_MS: Final = 1_000
 """The time left for a member whose connection broke to heartbeat on another connection."""

@@ -48,11 +48,7 @@ from raftlog.broker.coordinators.consumer_protocol import CONSUMER, read_subscri
 from raftlog.broker.coordinators.group_coordinator import GroupCoordinator
 from raftlog.broker.coordinators.group_offsets import Decision, GroupRefusal, refusal
 from raftlog.broker.coordinators.group_update import GroupUpdate, TopicView, topics_of
-from raftlog.broker.coordinators.heartbeat_steps import (
-    REBALANCE_TIMEOUT_MAX_MS,
-    Heartbeat,
-    OwnedPartitions,
-)
+from raftlog.broker.coordinators.heartbeat_steps import REBALANCE_TIMEOUT_MAX_MS, Heartbeat, OwnedPartitions
 from raftlog.net.rpc_groups import JOIN_EPOCH, GroupHeartbeatRequest
 from raftlog.state.groups import GroupsState, Member, MemberState, StaticMember
 

@@ -17,11 +17,7 @@ from typing import Final
 from raftlog.broker.coordinators.cluster_host import ClusterHost
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import RaftlogError
-from raftlog.model.task_records import (
-    DEAD_LETTER_GROUP_SUFFIX,
-    DEAD_LETTER_SUFFIX,
-    dead_letter_admin_group,
-)
+from raftlog.model.task_records import DEAD_LETTER_GROUP_SUFFIX, DEAD_LETTER_SUFFIX, dead_letter_admin_group
 from raftlog.net.rpc_queues import OPEN, AlterQueueRequest
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from raftlog.errors import (
-    RaftlogError,
-)
+from raftlog.errors import RaftlogError
 from raftlog.model.volume import Volume
 from raftlog.storage.replica_log import ReplicaLog
 

@@ -16,13 +16,7 @@ from raftlog.broker.partitions.skipped_tasks import store_skipped_tasks
 from raftlog.broker.partitions.volume_retention import VolumeRetention
 from raftlog.broker.queues.custom_task_ids import TaskIdKeeper
 from raftlog.record.frame import SEGMENT_END
-from raftlog.state.partition import (
-    Command,
-    ExpireProducers,
-    KeepProducers,
-    PartitionState,
-    SetLogStart,
-)
+from raftlog.state.partition import Command, ExpireProducers, KeepProducers, PartitionState, SetLogStart
 from raftlog.state.task_ends import PERIOD_MS
 
 _DELETED_SEGMENT_BYTES_MIN: Final = 1 << 20

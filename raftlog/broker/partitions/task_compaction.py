@@ -23,11 +23,7 @@ from raftlog.broker.partitions.volume_files import (
     volumes_end_offset,
 )
 from raftlog.broker.queues.queue_compaction import RemovableTasks, Rewrite
-from raftlog.errors import (
-    ArchiveRefused,
-    ArchiveUnavailable,
-    DamagedData,
-)
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DamagedData
 from raftlog.model.runs import Runs
 from raftlog.model.volume import Volume
 from raftlog.storage.segments.segment import Segment

@@ -19,10 +19,7 @@ from raftlog.broker.partitions.volume_transfer import VOLUME_CHUNK_BYTES, Volume
 from raftlog.broker.queues.queue_compaction import QueueCompaction, RemovableTasks
 from raftlog.broker.recovery.loss.loss_guard import LossGuard
 from raftlog.broker.recovery.loss.volume_salvage import read_archived
-from raftlog.errors import (
-    DamagedData,
-    RaftlogError,
-)
+from raftlog.errors import DamagedData, RaftlogError
 from raftlog.model.volume import Volume
 from raftlog.net.rpc_repair import VolumeBytesRequest, VolumeBytesResponse, VolumesResponse
 from raftlog.record.frame import Buffer

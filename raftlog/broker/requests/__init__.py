@@ -8,8 +8,10 @@ Begin with ``dispatcher.py``, which handles each request or passes it to another
 - ``admin_requests.py`` changes topics and brokers, and ``controller_requests.py`` serves the controller.
 - ``security_requests.py`` manages users, ACLs and quotas. ``permissions.py`` has the table of the permissions
   that each request needs.
-- ``queue_requests.py`` serves task queues, and ``schedule_requests.py`` manages repeating tasks.
-- ``status.py`` describes brokers and their replicas.
+- ``queue_requests.py`` serves the workers of task queues, and ``queue_admin_requests.py`` their operators.
+  ``schedule_requests.py`` manages repeating tasks.
+- ``metadata_requests.py`` describes the cluster, and ``status.py`` a broker and its replicas.
+- ``peer_requests.py`` serves other brokers, for repairs and for cuts.
 
 A leader's *staged* state includes its uncommitted entries. A *volume* is a compacted or remote segment file,
 and a *cut* is a snapshot of the whole cluster in the archive.

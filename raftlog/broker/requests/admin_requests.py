@@ -37,12 +37,7 @@ from raftlog.net.rpc_cluster import (
 from raftlog.net.server import Reply
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
-from raftlog.state.metadata_commands import (
-    AddPartitions,
-    Command,
-    SetDraining,
-    SetReplication,
-)
+from raftlog.state.metadata_commands import AddPartitions, Command, SetDraining, SetReplication
 
 _UNCLEAN_LEADER_ELECTION: Final = "unclean_leader_election"
 

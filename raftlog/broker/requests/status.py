@@ -10,29 +10,42 @@ or the metadata group replaces them.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
+from raftlog.broker.archiving.access.archive import Archive
+from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
 from raftlog.broker.broker import Broker
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.queues.custom_task_ids import forgets_ids_early
 from raftlog.broker.recovery.loss.other_copies import accepted_ranges
 from raftlog.broker.replication.replica import Replica
+from raftlog.broker.requests.controller_requests import ControllerRequests
+from raftlog.broker.requests.loss_requests import LossRequests
+from raftlog.broker.requests.replies import respond_with
+from raftlog.errors import StorageFull
 from raftlog.model.consents import BlockedRange
 from raftlog.model.replica_faults import AMNESIAC, ReplicaFault
 from raftlog.model.runs import Runs
 from raftlog.net import rpc_status
 from raftlog.net.rpc_metadata import BrokerRow
 from raftlog.net.rpc_status import ReplicaRow
+from raftlog.net.server import Reply
 from raftlog.raft.progress import Progress, ProgressState
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
 from raftlog.record.gap import offsets_between
 from raftlog.state.image import Broker as RegisteredBroker
 from raftlog.storage.config import ReplicaSpec
+from raftlog.util.turns import TurnBudget
 from raftlog.util.visible import redact_address
+from raftlog.version import software_version
 
 _ABORT_GRACE_MS: Final = 5 * 60_000
 """A transaction is reported as overdue if it is still open this long after the maximum transaction timeout.
@@ -403,3 +416,149 @@ def _out_of_service_row(broker: Broker, spec: ReplicaSpec, fault: ReplicaFault) 
         accepted=list(accepted_ranges(broker.image, spec)),
         drained_brokers=_drained_brokers(broker),
     )
+
+
+DISK_TIMEOUT_S: Final = 0.5
+"""How long a status request waits for the measurement of free disk space."""
+_ROW_COST: Final = 20
+"""The cost of describing a replica, in the unit of ``util/turns.py``."""
+
+
+class StatusRequests:
+    """The handler of ``BrokerStatusRequest``.
+
+    Attributes:
+        handlers: The handler for each request type.
+    """
+
+    def __init__(self, broker: Broker, controller: ControllerRequests, losses: LossRequests) -> None:
+        self._broker = broker
+        self._controller = controller
+        self._losses = losses
+        self._status_turns = TurnBudget()
+        self.handlers: dict[type[Any], Callable[[Any, memoryview, Reply], None]] = {
+            rpc_status.BrokerStatusRequest: self._status,
+        }
+
+    def _status(self, request: rpc_status.BrokerStatusRequest, payload: memoryview, reply: Reply) -> None:
+        if request.topics is None:
+            self._broker.spawn(self._reply_with_full_status(reply))
+        else:
+            self._broker.spawn(respond_with(reply, partial(self._status_of_topics, set(request.topics))))
+
+    async def _status_of_topics(self, topics: set[str]) -> rpc_status.BrokerStatusResponse:
+        replicas = [replica for replica in self._broker.replicas if replica.log.spec.topic in topics]
+        rows = await self._describe_replicas(replicas)
+        rows += [row for row in out_of_service_rows(self._broker) if row.topic in topics]
+        return self._status_of(rows)
+
+    def _status_of(self, rows: list[rpc_status.ReplicaRow]) -> rpc_status.BrokerStatusResponse:
+        """Build the part of the broker's status that needs no I/O, with these rows for its replicas."""
+        broker = self._broker
+        totals = broker.counters.totals()
+        version = software_version()
+        fault = broker.store.fault
+        return rpc_status.BrokerStatusResponse(
+            broker=broker_row(broker),
+            replicas=rows,
+            clients=broker.client_ids(),
+            version=version,
+            started_ms=broker.started_ms,
+            totals=totals,
+            storage_fault="" if fault is None else f"{type(fault).__name__}: {fault}",
+            is_disk_full=isinstance(fault, StorageFull),
+            disk_wait_ms=int(disk_wait_s(broker) * 1000),
+            restoring={
+                name: restore.command
+                for name, restore in broker.image.restores_by_name().items()
+                if not restore.is_complete
+            },
+            controller_silent_s=self._controller.silent_s,
+            alive_brokers=self._alive_brokers(),
+            read_fault=broker.store.watchdog.problem,
+            scrub_age_s=broker.scrubber.age_s,
+            background_failures=broker.background_failures.describe(),
+            nodes_without_brokers=self._controller.nodes_without_brokers,
+            start_obstacles=self._controller.start_obstacles,
+        )
+
+    def _alive_brokers(self) -> list[int]:
+        """Return the other brokers that this broker considers alive."""
+        broker = self._broker
+        alive = []
+        for broker_id in broker.image.brokers:
+            if broker_id == broker.broker_id or not broker.contacts.is_alive(broker_id):
+                continue
+            # An open connection does not prove that another broker is alive, because a frozen process keeps
+            # its connections open. If that broker is expected to send heartbeats, also require a recent
+            # heartbeat.
+            if broker.liveness.is_heard(broker_id) or broker_id not in broker.contacts.heartbeat_rates:
+                alive.append(broker_id)
+        return alive
+
+    async def _reply_with_full_status(self, reply: Reply) -> None:
+        """Describe all replicas and the free disk space. If the disk stalls, respond without the free
+        space.
+        """
+        rows = await self._describe_replicas(list(self._broker.replicas))
+        status = self._status_of(rows + out_of_service_rows(self._broker))
+        free_bytes = -1
+        with contextlib.suppress(OSError, TimeoutError):
+            async with asyncio.timeout(DISK_TIMEOUT_S):
+                free_bytes = await self._broker.free_bytes()
+
+        tls = self._broker.server.tls
+        archive = self._broker.archive
+        expires_ms = 0 if tls is None else await tls.expires_ms()
+
+        # In the response, -1 means that a value is unknown or does not apply.
+        full_in_s = self._broker.disk_forecast.full_in_s()
+        reply.ok(
+            msgspec.structs.replace(
+                self._with_archive_status(status, archive),
+                free_bytes=free_bytes,
+                certificate_expires_ms=expires_ms,
+                settings=shown_settings(self._broker),
+                disk_full_in_s=-1 if full_in_s is None else int(full_in_s),
+                mixed_partitioners=self._broker.partitioners.topics(
+                    self._broker.image, self._broker.now_ms()
+                ),
+                losses=self._losses.listing(),
+                former_data=self._controller.former_data,
+                removed_folders=self._controller.removed_folders,
+                client_certificates=self._broker.client_certificates.in_use(self._broker.now_ms()),
+            )
+        )
+
+    async def _describe_replicas(self, replicas: list[Replica[Any]]) -> list[rpc_status.ReplicaRow]:
+        paced = self._status_turns.paced(replicas, _ROW_COST)
+        return [replica_row(self._broker, replica) async for replica in paced]
+
+    def _with_archive_status(
+        self, status: rpc_status.BrokerStatusResponse, archive: Archive | None
+    ) -> rpc_status.BrokerStatusResponse:
+        """Fill in the fields about the archive and its cuts (cluster snapshots). -1 means unknown.
+
+        A cluster claims its archive by writing cuts, so the age of its claim is that of its newest cut.
+        """
+        newest_cut_s = self._broker.cut_participant.newest_cut_taken_s
+        newest_cut_age_s = (
+            -1 if newest_cut_s is None else int(asyncio.get_running_loop().time() - newest_cut_s)
+        )
+        cut_maker = self._broker.cut_maker
+        return msgspec.structs.replace(
+            status,
+            archive_fault="" if archive is None else archive.fault,
+            unsaved_s=-1 if archive is None else int(self._broker.cut_participant.unsaved_s),
+            left_out=self._broker.cut_participant.omitted_partition_count,
+            archive_taken_by="" if archive is None else archive.taken_by,
+            archive_missing=missing_objects(archive, self._broker.replicas.upkeeps()),
+            archive_rewritten=[] if archive is None else archive.losses.recent(),
+            archive_unremoved="" if archive is None else archive.removal_fault,
+            archive="" if archive is None else archive.bucket.url,
+            archive_claimed_s=newest_cut_age_s,
+            archive_checked_s=-1 if archive is None else archive.check_age_s,
+            archive_held_bytes=0 if cut_maker is None else cut_maker.held_bytes,
+            archive_oldest_time_ms=0 if cut_maker is None else cut_maker.oldest_ms,
+            knows_no_cut=archive is not None and self._broker.cut_participant.saved_s is None,
+        )

@@ -11,12 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raftlog.client.admin.descriptions import (
-    PartitionDescription,
-    Reader,
-    TopicDescription,
-    readers_by_topic,
-)
+from raftlog.client.admin.descriptions import PartitionDescription, Reader, TopicDescription, readers_by_topic
 from raftlog.client.admin.groups import GroupAdmin
 from raftlog.client.admin.topics import Admin
 from raftlog.client.cluster.cluster_client import ClusterClient

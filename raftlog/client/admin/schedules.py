@@ -18,12 +18,7 @@ from raftlog.client.admin.display import Description
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
 from raftlog.client.cluster.arguments import check_request
 from raftlog.client.cluster.metadata_cache import PartitionView
-from raftlog.errors import (
-    ConfigError,
-    InvalidRecord,
-    InvalidTopic,
-    UnknownTopic,
-)
+from raftlog.errors import ConfigError, InvalidRecord, InvalidTopic, UnknownTopic
 from raftlog.model.schedule import PARTITION, Schedule
 from raftlog.net.rpc_schedules import (
     DeleteScheduleRequest,

@@ -8,11 +8,7 @@ import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.retry import UncertainAttempts
-from raftlog.errors import (
-    RaftlogError,
-    RequestTimeout,
-    UnknownTopic,
-)
+from raftlog.errors import RaftlogError, RequestTimeout, UnknownTopic
 from raftlog.net.rpc import PointWanted, Request
 from raftlog.net.rpc_metadata import DeleteTopicRequest
 from raftlog.util.names import validate_topic_name

@@ -37,14 +37,7 @@ from raftlog.client.cluster.retry import BACKOFF
 from raftlog.client.consumer.missed_tombstones import TombstoneWatch
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.config import ConsumerConfig
-from raftlog.errors import (
-    Closed,
-    ConfigError,
-    PermissionDenied,
-    RaftlogError,
-    RequestTimeout,
-    StaleMember,
-)
+from raftlog.errors import Closed, ConfigError, PermissionDenied, RaftlogError, RequestTimeout, StaleMember
 from raftlog.net.rpc_groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,

@@ -16,11 +16,7 @@ from weakref import WeakKeyDictionary
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
-from raftlog.client.work.dead_letters import (
-    TIMER_OFFSET,
-    dead_letter_headers,
-    original_record,
-)
+from raftlog.client.work.dead_letters import TIMER_OFFSET, dead_letter_headers, original_record
 from raftlog.client.work.work import Output
 from raftlog.model.pipeline_layout import pipeline_of_stage
 from raftlog.record.types import Record

@@ -19,12 +19,7 @@ from raftlog.client.work.work import Output, Work
 from raftlog.errors import DeserializationError, InvalidRecord, RecordTooLarge, SerializationError
 from raftlog.model.mirror_notes import MIRROR_HEADER
 from raftlog.model.task_records import DUE_HEADER, ID_HEADER, ONLY_FOR_HEADER, TOKEN_HEADER
-from raftlog.processing.calling.output_check import (
-    FailedResult,
-    InvalidReturnValue,
-    OutputCheck,
-    encoded,
-)
+from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue, OutputCheck, encoded
 from raftlog.processing.calling.regroup_functions import CopyRecord
 from raftlog.processing.item import stored_record
 from raftlog.processing.private_copies import FreshValues, fixed_bytes

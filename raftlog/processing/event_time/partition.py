@@ -15,11 +15,7 @@ from raftlog.model.time_status import LateRecords
 from raftlog.processing.event_time.clock import InputClock, combined, highest
 from raftlog.processing.event_time.idleness import Lookup, Sightings, SilenceBound
 from raftlog.processing.event_time.inputs import Input
-from raftlog.processing.stored_state.layout import (
-    Forwarded,
-    InputProgress,
-    Progress,
-)
+from raftlog.processing.stored_state.layout import Forwarded, InputProgress, Progress
 from raftlog.processing.stored_state.store import Store
 from raftlog.record.types import Record, TopicPartition
 from raftlog.util.units import CORRECTION_MS

@@ -19,13 +19,7 @@ from raftlog.client.work.dead_letters import replication_factor_like
 from raftlog.client.work.retries import is_listed
 from raftlog.client.work.work import ProcessStats, Stage, Work
 from raftlog.config import ProducerConfig
-from raftlog.errors import (
-    ConfigError,
-    DeliveryFailed,
-    GroupNotEmpty,
-    ProducerFenced,
-    TransactionAborted,
-)
+from raftlog.errors import ConfigError, DeliveryFailed, GroupNotEmpty, ProducerFenced, TransactionAborted
 from raftlog.model.pipeline_layout import pipeline_of, stage_of, state_topic_of
 from raftlog.model.state_records import REPLAY_EFFECTS
 from raftlog.net.rpc_groups import GroupRow

@@ -26,13 +26,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, UNKNOWN_TERM, row_
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.work import Work
-from raftlog.errors import (
-    OffsetOutOfRange,
-    ProcessingFailed,
-    RaftlogError,
-    TransactionAborted,
-    UnknownTopic,
-)
+from raftlog.errors import OffsetOutOfRange, ProcessingFailed, RaftlogError, TransactionAborted, UnknownTopic
 from raftlog.model.losses import SKIPPED
 from raftlog.model.mirror_notes import Note
 from raftlog.net.network import ignore_exception

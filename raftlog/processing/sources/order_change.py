@@ -29,12 +29,7 @@ from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S, OffsetFinder
 from raftlog.client.work.dead_letters import dead_letter_topic_for, exists
 from raftlog.client.work.retries import is_listed
 from raftlog.client.work.work import Work
-from raftlog.errors import (
-    ConfigError,
-    GroupNotEmpty,
-    PermissionDenied,
-    RaftlogError,
-)
+from raftlog.errors import ConfigError, GroupNotEmpty, PermissionDenied, RaftlogError
 from raftlog.net.rpc_groups import DescribeGroupsRequest
 from raftlog.net.rpc_queues import FINISHED, QueueRow
 from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST

@@ -27,9 +27,7 @@ from raftlog.net.rpc_groups import GroupOffset
 from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_UNCOMMITTED
 from raftlog.processing.engine.function import FUNCTION
 from raftlog.processing.event_time.partition import PartitionState
-from raftlog.processing.stateful_stage.progress_records import (
-    read_batches,
-)
+from raftlog.processing.stateful_stage.progress_records import read_batches
 from raftlog.processing.stateful_stage.topic import StateTopic
 from raftlog.processing.stored_state.layout import (
     BLOCKS_FORMAT,

@@ -16,11 +16,7 @@ from raftlog.model.stateful import FOREVER, NEVER
 from raftlog.processing.engine.function import FUNCTION, NO_STATE
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.stateful_stage.advice import Advice
-from raftlog.processing.stored_state.layout import (
-    InputProgress,
-    Progress,
-    value_of,
-)
+from raftlog.processing.stored_state.layout import InputProgress, Progress, value_of
 from raftlog.processing.stored_state.store import Store
 from raftlog.processing.windows.named_windows import window_in
 

@@ -18,10 +18,7 @@ from raftlog.config import ConsumerConfig
 from raftlog.model.pipeline_layout import state_topic_of
 from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST, READ_COMMITTED, READ_UNCOMMITTED
 from raftlog.processing.engine.function import NO_STATE
-from raftlog.processing.stored_state.layout import (
-    PROGRESS_KEY,
-    Progress,
-)
+from raftlog.processing.stored_state.layout import PROGRESS_KEY, Progress
 from raftlog.record.types import Record, TopicPartition
 
 _LOAD_RECORDS: Final = 10_000

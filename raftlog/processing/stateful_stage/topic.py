@@ -22,14 +22,8 @@ from raftlog.net.rpc_records import READ_COMMITTED
 from raftlog.processing.engine.operator import Operator
 from raftlog.processing.stateful_stage.advice import Advice
 from raftlog.processing.stateful_stage.migration import StateMigration
-from raftlog.processing.stateful_stage.progress_records import (
-    last_progress_record,
-    stored_progress,
-)
-from raftlog.processing.stored_state.layout import (
-    BLOCKS_FORMAT,
-    Progress,
-)
+from raftlog.processing.stateful_stage.progress_records import last_progress_record, stored_progress
+from raftlog.processing.stored_state.layout import BLOCKS_FORMAT, Progress
 from raftlog.processing.stored_state.store import Store
 from raftlog.record.batch import BATCH_BYTES_LIMIT
 from raftlog.util.commands import shell_command

@@ -15,12 +15,7 @@ from typing import Final
 
 from raftlog.errors import CorruptFrame, DamagedData
 from raftlog.model.volume import Volume
-from raftlog.record.frame import (
-    BATCH,
-    Buffer,
-    iter_frames,
-    parse_frame,
-)
+from raftlog.record.frame import BATCH, Buffer, iter_frames, parse_frame
 from raftlog.storage.config import ReplicaSpec
 from raftlog.storage.disk import Disk
 from raftlog.storage.segments.missing import OnUnreadable

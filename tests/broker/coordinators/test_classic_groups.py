@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.broker.coordinators.classic_group_coordinator import (
-    MemberName,
-    Phase,
-)
+from raftlog.broker.coordinators.classic_group_coordinator import MemberName, Phase
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.config import BrokerConfig
 from raftlog.errors import GroupNotEmpty, NotLeader

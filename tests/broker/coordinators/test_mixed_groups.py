@@ -13,12 +13,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.coordinators.classic_group_coordinator import (
-    Joined,
-    JoinRequest,
-    MemberName,
-    SyncRequest,
-)
+from raftlog.broker.coordinators.classic_group_coordinator import Joined, JoinRequest, MemberName, SyncRequest
 from raftlog.broker.coordinators.consumer_protocol import assigned_partitions
 from raftlog.broker.coordinators.group_offsets import GroupRefusal
 from raftlog.broker.coordinators.heartbeat_steps import OwnedPartitions

@@ -31,14 +31,7 @@ from raftlog.errors import (
 )
 from raftlog.net.rpc_metadata import InitProducerRequest
 from raftlog.net.rpc_records import ProduceRequest
-from tests.client.fake_cluster import (
-    TOPIC,
-    SimWorld,
-    ignore,
-    numbered,
-    refuse,
-    send_singly,
-)
+from tests.client.fake_cluster import TOPIC, SimWorld, ignore, numbered, refuse, send_singly
 
 # -- batching, partitioning and delivery ---------------------------------------------------------------------
 

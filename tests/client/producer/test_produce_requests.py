@@ -11,13 +11,7 @@ from raftlog.client.producer import produce_requests
 from raftlog.errors import Closed, DeliveryTimeout
 from raftlog.net.rpc_records import Produced, ProduceRequest, ProduceResponse
 from raftlog.net.server import Reply
-from tests.client.fake_cluster import (
-    FAULTS,
-    TOPIC,
-    Answer,
-    FakeBroker,
-    SimWorld,
-)
+from tests.client.fake_cluster import FAULTS, TOPIC, Answer, FakeBroker, SimWorld
 from tests.client.fake_partition import FakePartition
 
 PARTITIONS = 6

@@ -10,11 +10,7 @@ import pytest
 from raftlog.errors import DamagedData
 from raftlog.model.volume import Volume
 from raftlog.storage.disk import PART_BYTES
-from raftlog.storage.volumes.transfer import (
-    IncomingVolume,
-    has_volume,
-    read_volume_chunk,
-)
+from raftlog.storage.volumes.transfer import IncomingVolume, has_volume, read_volume_chunk
 from raftlog.storage.volumes.volume_file import SYNC_BYTES, volume_path
 from simulator.environment.disk import CrashMode, SimDisk
 from tests.storage.storage_kit import run

@@ -31,13 +31,7 @@ from raftlog.archive.point_settings import POINTS, read_policy_or_default, write
 from raftlog.archive.volumes import VOLUMES, parse_volume_name
 from raftlog.broker.bootstrap.metadata_logs import MetadataLog, newest
 from raftlog.broker.recovery.from_archive.older_disks import Comparison, compare_with_archive
-from raftlog.errors import (
-    ArchiveInUse,
-    ArchiveRefused,
-    ArchiveUnavailable,
-    ConfigError,
-    DataDirError,
-)
+from raftlog.errors import ArchiveInUse, ArchiveRefused, ArchiveUnavailable, ConfigError, DataDirError
 from raftlog.state.metadata_commands import MoveArchive
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 

@@ -10,14 +10,7 @@ from msgspec.structs import replace
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.cut_survey import CutSurvey
-from raftlog.archive.cuts import (
-    CLEAN_STOP,
-    Cut,
-    cut_name,
-    cut_number,
-    list_cuts,
-    newest_readable_cut,
-)
+from raftlog.archive.cuts import CLEAN_STOP, Cut, cut_name, cut_number, list_cuts, newest_readable_cut
 from raftlog.archive.point import PointName, RestorePlan, Verification
 from raftlog.archive.point_settings import BEFORE_RESTORE, read_marks, read_policy
 from raftlog.archive.points import last_saved_cut, resolve_point

@@ -6,16 +6,10 @@ import logging
 
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.broker.partitions.task_compaction import TaskCompaction
-from raftlog.broker.partitions.volume_files import (
-    VolumeFiles,
-    sealed_segments,
-    volumes_end_offset,
-)
+from raftlog.broker.partitions.volume_files import VolumeFiles, sealed_segments, volumes_end_offset
 from raftlog.broker.queues.queue_compaction import Rewrite
 from raftlog.broker.recovery.loss.volume_salvage import salvage_volumes
-from raftlog.errors import (
-    RaftlogError,
-)
+from raftlog.errors import RaftlogError
 from raftlog.state.partition import PartitionState
 from raftlog.storage.segments.segment import Segment
 

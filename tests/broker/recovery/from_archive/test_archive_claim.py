@@ -12,13 +12,7 @@ from raftlog.archive.ownership import find_cut, take
 from raftlog.archive.point_settings import Policy, write_policy
 from raftlog.broker.recovery.from_archive.archive_claim import Claim
 from raftlog.client.admin.health import archive_problems
-from raftlog.errors import (
-    ArchiveInUse,
-    ArchiveTaken,
-    ArchiveUnavailable,
-    ConfigError,
-    DataNotNew,
-)
+from raftlog.errors import ArchiveInUse, ArchiveTaken, ArchiveUnavailable, ConfigError, DataNotNew
 from raftlog.state.metadata_commands import MoveArchive
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.archiving.archive_kit import Site, close_clusters

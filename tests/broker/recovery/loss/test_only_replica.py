@@ -9,12 +9,7 @@ import pytest
 from raftlog.broker.recovery.forced.loss_assessment import DataLoss
 from raftlog.config import TopicConfig
 from raftlog.record.frame import FrameHeader
-from raftlog.storage.journal.format import (
-    FILE_HEADER_BYTES,
-    RECORD_HEADER_BYTES,
-    RecordKind,
-    record_head,
-)
+from raftlog.storage.journal.format import FILE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordKind, record_head
 from raftlog.storage.journal.scan import scan_journal
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES
 from simulator.environment.disk import CrashMode
