@@ -6,7 +6,7 @@ not who created it.
 
 Reads have an idle timeout instead of a total timeout, so a slow transfer succeeds as long as bytes keep
 arriving. An interrupted read resumes where it stopped. For upload timeouts, see
-:mod:`raftlog.archive.bandwidth`.
+:mod:`raftlog.archive.object_store`.
 
 Credentials come from the usual places on the node: environment variables, or the role of the machine or
 service account.
@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -25,22 +26,20 @@ from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError
+from obstore.exceptions import (
+    AlreadyExistsError,
+    BaseError,
+    InvalidPathError,
+    PermissionDeniedError,
+    UnauthenticatedError,
+    UnknownConfigurationKeyError,
+)
 from obstore.store import AzureStore, GCSStore, S3Store
 
-from raftlog.archive.bandwidth import BandwidthEstimator
 from raftlog.archive.bucket import ListedObject
-from raftlog.archive.store_errors import (
-    RANGE_NOT_SATISFIABLE,
-    is_already_exists_error,
-    is_checksum_required_error,
-    is_missing_bucket_error,
-    status_of,
-    translate_error,
-)
-from raftlog.errors import ArchiveUnavailable, ConfigError, RaftlogError
+from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError, RaftlogError
 from raftlog.record.frame import Buffer
-from raftlog.util.visible import redact_address
+from raftlog.util.visible import redact_address, redact_error
 
 _KINDS: Final[dict[str, Any]] = {"s3": S3Store, "gs": GCSStore, "az": AzureStore}
 _READ_IDLE_TIMEOUT: Final = "30s"
@@ -68,6 +67,91 @@ _CONFLICT_BACKOFFS_S: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
 name.
 """
 _PROBE_TIMEOUT_S: Final = 10.0
+
+RESPONSE_TIMEOUT_S: Final = 30.0
+_INITIAL_BYTES_PER_S: Final = 100_000
+"""The bandwidth that timeouts assume before any upload has been measured."""
+_SAFETY_FACTOR: Final = 4
+"""The safety factor for timeouts. Other uploads may start in the meantime and share the bandwidth."""
+_MIN_MEASURED_BYTES: Final = 1 << 20
+"""Smaller uploads measure latency rather than bandwidth, so they do not update the estimate."""
+_IN_FLIGHT_S: Final = 10.0
+"""The target time for sending the parts of an upload that are in flight together. The target sets how many
+parts are sent in parallel, and so limits the data to resend if a connection breaks.
+"""
+
+CONFLICT: Final = 409
+RANGE_NOT_SATISFIABLE: Final = 416
+
+_PERMANENT_ERRORS: Final = (
+    PermissionDeniedError,
+    UnauthenticatedError,
+    UnknownConfigurationKeyError,
+    InvalidPathError,
+    RuntimeError,  # Raised, for example, for a feature that a setting has disabled.
+)
+_NO_BUCKET: Final = ("NoSuchBucket", "The specified bucket does not exist", "ContainerNotFound")
+_NOT_PERMITTED: Final = re.compile(r"AccessDenied|BlobImmutableDueTo\w+|AuthorizationPermissionMismatch")
+"""Error codes that mean "permission denied" even if the HTTP status does not, as in the response to a bulk
+delete.
+"""
+_COLD_TIER_CODES: Final = ("InvalidObjectState", "BlobArchived")
+"""Error codes for an object in a cold tier such as Glacier, from which it must be restored before it can be
+read.
+"""
+_EXPIRED_CODES: Final = ("ExpiredToken", "TokenRefreshRequired")
+"""S3's error codes for temporary credentials that have expired. They come with status 400."""
+_WANTS_CHECKSUM: Final = re.compile(r"\b400\b.*(Content-MD5|x-amz-checksum)", re.DOTALL)
+_STATUS: Final = re.compile(r"status(?: code)?:? (\d{3})\b")
+_XML_ERROR: Final = re.compile(r"<Code>([^<]*)</Code>\s*<Message>([^<]*)</Message>")
+_ROLE_URLS: Final = ("/latest/api/token", "/latest/meta-data/", "/metadata/identity/", "/computeMetadata/")
+"""The URL paths at which obstore requests the machine's role when the environment has no credentials."""
+
+_REASON_CHARS_MAX: Final = 300
+
+
+# Estimates how long an upload may take.
+#
+# The obstore library reports no progress until an upload has finished. The kernel closes a connection on
+# which nothing gets through. The remaining failure is a store that has received everything but never
+# responds. It is detected with a timeout, which is based on the bandwidth of earlier uploads.
+
+
+class BandwidthEstimator:
+    """Estimates upload bandwidth, to choose timeouts and the number of parallel parts.
+
+    Args:
+        response_timeout_s: How many seconds to allow for the response after the last byte has been sent.
+    """
+
+    def __init__(self, response_timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
+        self._response_timeout_s = response_timeout_s
+        self._worst_case_bytes_per_s = float(_INITIAL_BYTES_PER_S)
+        self._measured_bytes_per_s = _INITIAL_BYTES_PER_S * 1000.0
+
+    def timeout_s(self, size: int) -> float:
+        """Return the timeout in seconds for an upload of ``size`` bytes."""
+        return self._response_timeout_s + size / self._worst_case_bytes_per_s
+
+    def parts(self, part_bytes: int, max_parts: int) -> int:
+        """Return how many parts of an upload to send in parallel."""
+        parts_in_time = int(self._measured_bytes_per_s * _IN_FLIGHT_S / part_bytes)
+        return min(max(parts_in_time, 1), max_parts)
+
+    def record_upload(self, size: int, seconds: float) -> None:
+        """Update the estimate after a successful upload."""
+        if size >= _MIN_MEASURED_BYTES:
+            self._measured_bytes_per_s = size / max(seconds, 1e-3)
+            self._worst_case_bytes_per_s = min(
+                self._measured_bytes_per_s / _SAFETY_FACTOR, _INITIAL_BYTES_PER_S
+            )
+
+    def record_timeout(self) -> None:
+        """Record that an upload timed out although the store is reachable. Each call lengthens the timeout,
+        so that an upload eventually succeeds.
+        """
+        self._measured_bytes_per_s = 0.0
+        self._worst_case_bytes_per_s /= _SAFETY_FACTOR
 
 
 class ObjectStoreBucket:
@@ -334,3 +418,83 @@ def _as_immutable(data: Buffer) -> Buffer:
     """
     is_final = isinstance(data, bytes) or (isinstance(data, memoryview) and data.readonly)
     return data if is_final else bytes(data)
+
+
+# Interprets the error responses of object stores.
+#
+# The obstore library has exception classes for some HTTP statuses, and reports the rest only as text. The
+# meaning of a status differs between stores and requests, so the error code in the response takes precedence
+# if there is one.
+
+
+def status_of(error: BaseException) -> int | None:
+    """Return the HTTP status of the response, or None if there was no response."""
+    match = _STATUS.search(_error_text(error))
+    return int(match[1]) if match else None
+
+
+def is_already_exists_error(error: BaseException) -> bool:
+    """Return whether the response to a conditional write proves that the object exists.
+
+    Status 409 alone does not: Azure uses it for an existing object, but S3 uses it to ask for a retry.
+    """
+    is_certain = status_of(error) != CONFLICT or "BlobAlreadyExists" in _error_text(error)
+    return isinstance(error, AlreadyExistsError) and is_certain
+
+
+def is_checksum_required_error(error: BaseException) -> bool:
+    """Return whether S3 rejected an upload for lacking a checksum, which buckets with Object Lock require."""
+    return _WANTS_CHECKSUM.search(_error_text(error)) is not None
+
+
+def is_missing_bucket_error(error: BaseException) -> bool:
+    """Return whether the error means that the whole bucket is missing, and not just the object."""
+    return any(code in _error_text(error) for code in _NO_BUCKET)
+
+
+def translate_error(bucket_url: str, name: str, error: Exception) -> RaftlogError:
+    """Convert an obstore exception into one of the errors of :mod:`raftlog.archive.bucket`."""
+    text = _error_text(error)
+    location = f"{bucket_url}/{name}"
+    if is_missing_bucket_error(error):
+        return ArchiveRefused(f"{bucket_url}: there is no such bucket")
+    if any(code in text for code in _COLD_TIER_CODES):
+        return ArchiveRefused(
+            f"{location}: {_reason(error)}",
+            hint="a life-cycle rule has moved the object to an archive tier: disable the rule, and "
+            "restore the objects that it moved",
+            is_in_cold_tier=True,
+        )
+    if any(code in text for code in _EXPIRED_CODES):
+        return ArchiveRefused(
+            f"{location}: the credentials have expired, and keys from environment variables are never "
+            f"renewed ({_reason(error)})",
+            hint="give the nodes a cloud role or keys that do not expire, and restart Ray on them",
+        )
+    if isinstance(error, _PERMANENT_ERRORS) or _NOT_PERMITTED.search(text):
+        return ArchiveRefused(f"{location}: {_reason(error)}")
+    is_certain = status_of(error) == CONFLICT  # A conflict guarantees that nothing was written.
+    return ArchiveUnavailable(f"{location}: {_reason(error)}", indeterminate=not is_certain)
+
+
+def _error_text(error: BaseException) -> str:
+    return str(error).partition("\n\nDebug source")[0]
+
+
+def _reason(error: BaseException) -> str:
+    """Return the error text from obstore and the store, without the rest of the response or debugging
+    output.
+    """
+    text = _error_text(error)
+    if any(url in text for url in _ROLE_URLS):
+        return "there are no credentials in the environment, and this machine has no role that provides any"
+
+    first_line, _, _ = text.partition("\n")
+    without_body = first_line.partition("<?xml")[0].partition("<Error>")[0]
+    summary = redact_error(without_body).rstrip(" :")[:_REASON_CHARS_MAX]
+
+    response = _XML_ERROR.search(text)
+    if response is None:
+        return summary or type(error).__name__
+    code, message = response.groups()
+    return f"{summary}: {code}: {message[:_REASON_CHARS_MAX]}"

@@ -10,20 +10,23 @@ clients refresh their metadata after each leader change.
 
 from __future__ import annotations
 
+import asyncio
 import struct
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from kio.schema.errors import ErrorCode
 
-from raftlog.errors import InvalidTopic
-from raftlog.kafka.auto_create import create_missing
+from raftlog.errors import InvalidTopic, RaftlogError, RequestTimeout
+from raftlog.kafka.controller import change_metadata, check_collision, wait_for_leaders
 from raftlog.kafka.encoding import I16, I32, NO_TAGS, length, text
 from raftlog.kafka.entities import response_to
-from raftlog.kafka.permissions import authorized_operations, topic_denials
+from raftlog.kafka.errors import error_code
+from raftlog.kafka.permissions import authorized_operations, creation_denial, topic_denials
 from raftlog.kafka.session import Session
 from raftlog.net.frames import Buffer
+from raftlog.net.rpc_metadata import CreateTopicRequest
 from raftlog.security.acls import Operation, Resource
 from raftlog.state.image import Topic
 from raftlog.state.metadata import MetadataState
@@ -42,6 +45,14 @@ would fail when they contact a dead broker.
 All other clients that report a name get the full list. librdkafka needs it, because it waits forever for a
 group coordinator that is no longer listed (librdkafka#5511). librdkafka cannot be recognised by name, because
 each program that embeds it may report a different one.
+"""
+
+_TIMEOUT_S: Final = 10.0
+_CONCURRENCY_MAX: Final = 10
+"""The maximum number of topics that one request creates concurrently."""
+_KAFKA_INTERNAL_TOPICS: Final = frozenset({"__cluster_metadata", "__consumer_offsets", "__transaction_state"})
+"""Kafka's internal topics, which are never auto-created. Tools look for them, and empty topics with these
+names would mislead those tools.
 """
 
 
@@ -374,3 +385,45 @@ def _broker_addresses(session: Session, wanted: set[int]) -> Iterator[tuple[int,
 def _controller(session: Session, alive: set[int]) -> int:
     leader = session.metadata.replica.leader_broker
     return leader if leader in alive and leader in session.leaders.kafka_addresses else session.broker_id
+
+
+async def create_missing(session: Session, names: Sequence[str]) -> Mapping[str, ErrorCode]:
+    """Create topics that are missing from this broker's metadata, if auto-creation is enabled and the client
+    has permission.
+
+    Returns the error code for each topic that still does not exist.
+    """
+    config = session.config
+    errors = dict.fromkeys(names, ErrorCode.unknown_topic_or_partition)
+    if not config.kafka_auto_create:
+        return errors
+
+    denied = [name for name in names if creation_denial(session, name) is not None]
+    errors.update(dict.fromkeys(denied, ErrorCode.topic_authorization_failed))
+    to_create = set(names) - {*denied, *_KAFKA_INTERNAL_TOPICS}
+    semaphore = asyncio.Semaphore(_CONCURRENCY_MAX)
+
+    async def create(name: str) -> None:
+        # A replication factor of 0 lets the cluster choose.
+        request = CreateTopicRequest(
+            name, partitions=config.num_partitions, replication_factor=0, config={}, exist_ok=True
+        )
+        try:
+            check_collision(session, name)
+            async with semaphore:
+                await change_metadata(session, request, _TIMEOUT_S)
+                await wait_for_leaders(session, name, _TIMEOUT_S)
+        # LEADER_NOT_AVAILABLE makes the client retry.
+        except RequestTimeout:
+            errors[name] = ErrorCode.leader_not_available
+        except RaftlogError as error:
+            errors[name] = ErrorCode.leader_not_available if error.retriable else error_code(error)
+        else:
+            del errors[name]
+
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            await asyncio.gather(*map(create, sorted(to_create)))
+    except TimeoutError:
+        pass  # Clients retry the topics that are still missing.
+    return errors

@@ -28,7 +28,7 @@ one event loop and owns these parts:
   (``start_marks``).
 - ``settling`` receives the outcomes, and ``failures`` decides between a retry and a dead letter.
   ``outcome_records`` builds results and dead letters, and ``outcomes`` sends them to the brokers.
-- ``lookup`` answers questions about single tasks, with ``state_queries`` and ``results``. If the program
+- ``lookup`` answers questions about single tasks, with ``results``. If the program
   has named no group, ``default_group`` checks the default. ``task_ids`` checks that an id fits its record,
   and ``successors`` links a failed task to its retry.
 

@@ -13,11 +13,10 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 
 from raftlog.errors import AuthenticationFailed
 from raftlog.security.audit import Audit
-from raftlog.security.failed_logins import FailedLogins
 from raftlog.security.oauth import TokenVerifier, decode_token
 from raftlog.security.scram import (
     HASHES,
@@ -37,6 +36,77 @@ CHECK_S: Final = 5.0
 _NAME_CHARS_MAX: Final = 100
 """The user name of a login attempt is unverified, so only this much of it is logged and remembered."""
 _VERIFIED_PASSWORDS_MAX: Final = 10_000
+
+USER_FREE_FAILURES: Final = 3
+"""The number of failed logins by one user from one address that cause no delay."""
+ADDRESS_FREE_FAILURES: Final = 30
+"""The number of failed logins by all users from one address that cause no delay. It is high because many
+clients may share an address.
+"""
+FIRST_DELAY_S: Final = 0.05
+"""The delay of a login response once the number of failed logins first exceeds the number that is tolerated.
+The delay doubles with each further failure.
+"""
+DELAY_MAX_S: Final = 1.0
+FORGET_AFTER_S: Final = 300.0
+"""Failures are forgotten after this long without a new one."""
+REMEMBERED_MAX: Final = 10_000
+
+_Key: TypeAlias = tuple[str, str | None]
+"""The key of a failure counter: (address, user), or (address, None) for all users at that address."""
+
+
+# Delays login responses after repeated failures, to slow down password guessing.
+#
+# Failures are counted per address, and per user at an address, so an attacker cannot slow down a user who
+# connects from another address. Right and wrong passwords are delayed equally, because an early response
+# would reveal the right one.
+
+
+class FailedLogins:
+    """Counts failed logins, and computes how long to delay the response to a login.
+
+    Args:
+        clock: a monotonic clock, in seconds.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._failures: dict[_Key, tuple[int, float]] = {}
+        """The (count, time of the last failure) for each key, ordered from oldest to newest."""
+
+    def delay_s(self, host: str, user: str) -> float:
+        """Return how long to delay the response to a login by this user from this address."""
+        user_excess = self._count((host, user)) - USER_FREE_FAILURES
+        address_excess = self._count((host, None)) - ADDRESS_FREE_FAILURES
+        excess = max(user_excess, address_excess)
+        if excess <= 0:
+            return 0.0
+
+        doublings = min(excess - 1, 10)  # The limit keeps the power from overflowing a float.
+        return min(FIRST_DELAY_S * 2.0**doublings, DELAY_MAX_S)
+
+    def failed(self, host: str, user: str) -> None:
+        """Record a failed login."""
+        for key in ((host, user), (host, None)):
+            count = self._count(key) + 1
+            # Remove the key first, so that it moves to the end, and the oldest keys are dropped first.
+            self._failures.pop(key, None)
+            self._failures[key] = count, self._clock()
+        while len(self._failures) > REMEMBERED_MAX:
+            del self._failures[next(iter(self._failures))]
+
+    def succeeded(self, host: str, user: str) -> None:
+        """Forget this user's failures at this address after a successful login.
+
+        The address's own count is kept. Otherwise an attacker with one valid password could reset it, and
+        guess other passwords at full speed.
+        """
+        self._failures.pop((host, user), None)
+
+    def _count(self, key: _Key) -> int:
+        count, last_failure_s = self._failures.get(key, (0, 0.0))
+        return count if self._clock() - last_failure_s < FORGET_AFTER_S else 0
 
 
 class Users(Protocol):

@@ -26,7 +26,7 @@ Within the package, each layer imports only from the layers below it::
     log_tail, snapshot_file       entries in memory; files with state machine snapshots
     volumes/                      immutable files with the older records of compacted topics; compaction
     segments/                     segment files, their sparse indexes, and their reader
-    identity, manifest, disk_space, config, checked_file, paced_disk, read_turns
+    identity, manifest, disk_space, config, checked_file, read_turns
     real_disk, system_calls, background_process, removal, disk, disk_watchdog, unreadable
 
 Start reading at :mod:`raftlog.storage.disk` (the interface to the file system), then

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.actors.brokers import reservations
+from raftlog.actors.brokers import broker_nodes
 from raftlog.actors.cluster import awaited_clusters, cluster_host
 from raftlog.actors.nodes import node_inventory, start_records
 
@@ -37,5 +37,5 @@ def first_process_without_autoscaler(monkeypatch):
     monkeypatch.setattr(awaited_clusters, "internal_kv", KeyValueStore())
     monkeypatch.setattr(node_inventory, "WorkerGroups", NoAutoscaler)
     monkeypatch.setattr(start_records, "_run_on_nodes", run_on_this_machine)
-    monkeypatch.setattr(reservations.Reservations, "_find_groups", lambda _: {})
+    monkeypatch.setattr(broker_nodes.Reservations, "_find_groups", lambda _: {})
     monkeypatch.setattr(cluster_host, "_was_restarted", lambda: False)

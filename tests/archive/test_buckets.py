@@ -20,10 +20,9 @@ import pytest
 
 from raftlog.archive.bucket import Bucket
 from raftlog.archive.folder_bucket import FolderBucket
-from raftlog.archive.object_store import _settings
+from raftlog.archive.object_store import _settings, status_of
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.archive.store_check import check_bucket
-from raftlog.archive.store_errors import status_of
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, ConfigError
 from tests.archive.azurite import CONTAINER, azurite
 from tests.archive.s3_servers import BUCKET, environment, minio, moto, seaweedfs

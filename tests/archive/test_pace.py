@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.archive.bandwidth import RESPONSE_TIMEOUT_S, BandwidthEstimator
+from raftlog.archive.object_store import RESPONSE_TIMEOUT_S, BandwidthEstimator
 
 MIB = 1 << 20
 

@@ -13,9 +13,8 @@ from hashlib import sha256
 import pytest
 
 from raftlog.archive import object_store
-from raftlog.archive.bandwidth import BandwidthEstimator
 from raftlog.archive.bucket import is_in_cold_tier
-from raftlog.archive.object_store import ObjectStoreBucket
+from raftlog.archive.object_store import BandwidthEstimator, ObjectStoreBucket
 from raftlog.archive.store_check import Step, check_bucket
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, RaftlogError
 from tests.archive.store_server import S3, Answer, Azure, Google, Request, Store, refusal, serving

@@ -10,10 +10,10 @@ from itertools import repeat
 
 import pytest
 
-from raftlog.cli import line_blocks
+from raftlog.cli import produce_input
 from raftlog.cli.lines import BadLine, Block, Line
 from raftlog.cli.produce_input import InputFormat, InputReader
-from raftlog.cli.sent_lines import SentBlock, SentLines
+from raftlog.cli.produce_sending import SentBlock, SentLines
 from raftlog.client.producer.delivery import BatchDelivery, Completion
 from raftlog.client.producer.sync_producer import Producer
 from raftlog.errors import RecordTooLarge
@@ -73,7 +73,7 @@ def outcome(reader):
 
 @pytest.mark.parametrize("options", FORMATS.values(), ids=FORMATS)
 def test_blocks_change_no_record_error_or_line_number(monkeypatch, options):
-    monkeypatch.setattr(line_blocks, "BLOCK_LINES_MIN", 1)
+    monkeypatch.setattr(produce_input, "BLOCK_LINES_MIN", 1)
     rng = random.Random(1)
     block_count = 0
     for _ in range(300):

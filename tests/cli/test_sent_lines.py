@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from raftlog.cli.sent_lines import SentLines
+from raftlog.cli.produce_sending import SentLines
 from raftlog.errors import DeliveryTimeout, UnknownTopic
 
 

@@ -10,8 +10,8 @@ import pyarrow as pa
 import pytest
 from pydantic import BaseModel
 
+from raftlog.data.cells import json_rows
 from raftlog.data.column_batches import ColumnBatches
-from raftlog.data.vectors import json_rows
 from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.record.types import Record
 

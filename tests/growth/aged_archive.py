@@ -9,7 +9,7 @@ import msgspec
 from raftlog.archive.cuts import CutIndex, GroupToArchive, write_tail
 from raftlog.archive.ownership import save
 from raftlog.archive.volumes import volume_name
-from raftlog.broker.archiving.volumes.bundling import choose_bundles
+from raftlog.broker.archiving.volumes.archiver import choose_bundles
 from raftlog.model.volume import Volume
 from raftlog.record.batch import stamped
 from raftlog.record.codec import encode_batch

@@ -31,7 +31,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog.security.audit import Audit
 from raftlog.security.authority import Authority
-from raftlog.security.failed_logins import FailedLogins
+from raftlog.security.login import FailedLogins
 from raftlog.security.oauth import encode_token
 from raftlog.security.scram import ScramClient
 from raftlog.testing import LocalCluster

@@ -13,7 +13,7 @@ import pytest
 
 from raftlog.client.consumer.aio_consumer import Consumer
 from raftlog.queues import results
-from raftlog.queues.state_queries import TaskStateQueries
+from raftlog.queues.lookup import TaskStateQueries
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 COUNT = 200

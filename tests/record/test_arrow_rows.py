@@ -12,8 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftlog.errors import InvalidRecord
-from raftlog.record.arrow_murmur2 import murmur2_of
-from raftlog.record.arrow_rows import ArrowRows, as_column
+from raftlog.record.arrow_rows import ArrowRows, as_column, murmur2_of
 from raftlog.record.batch import Compression
 from raftlog.record.codec import decode_batch, encode_batch
 from raftlog.record.partitioner import DefaultPartitioner, murmur2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftlog.security.failed_logins import (
+from raftlog.security.login import (
     ADDRESS_FREE_FAILURES,
     DELAY_MAX_S,
     FORGET_AFTER_S,

@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from raftlog.errors import AuthenticationFailed
 from raftlog.net.network import compute_inline
 from raftlog.security.audit import Audit
-from raftlog.security.failed_logins import DELAY_MAX_S
-from raftlog.security.login import CHECK_S, Attempt, Authenticator, Login, decode_plain
+from raftlog.security.login import CHECK_S, DELAY_MAX_S, Attempt, Authenticator, Login, decode_plain
 from raftlog.security.scram import HASHES, ScramClient, make_verifier
 from raftlog.security.settings import SecurityConfig
 from raftlog.security.users import User

@@ -16,12 +16,11 @@ import ray
 from ray.exceptions import RayError
 
 from raftlog.actors.nodes.label_selectors import excluded_node_ids
-from raftlog.actors.nodes.metadata_logs import read_logs, read_logs_here
 from raftlog.actors.nodes.node_drain import draining_nodes, is_stopping
-from raftlog.actors.nodes.node_folders import NodeProbe, probe_here, probe_node, set_aside
+from raftlog.actors.nodes.node_folders import NodeProbe, broker_folder, probe_here, probe_node, set_aside
 from raftlog.actors.nodes.worker_groups import WorkerGroups
 from raftlog.actors.options import FIRST_CALL_TIMEOUT_S, probe_options
-from raftlog.broker.bootstrap.metadata_logs import MetadataLog
+from raftlog.broker.bootstrap.metadata_logs import MetadataLog, read_metadata_log
 from raftlog.controller.reconcile import Node
 from raftlog.controller.sizing import WorkerGroup
 from raftlog.errors import (
@@ -32,6 +31,7 @@ from raftlog.errors import (
     RaftlogError,
     RequestTimeout,
 )
+from raftlog.storage.real_disk import RealDisk
 from raftlog.version import software_version
 
 logger = logging.getLogger("raftlog.actors")
@@ -45,6 +45,29 @@ _AUTOSCALED_RETRY_S: Final = 900.0
 
 The delay is longer than Ray's usual idle timeouts, so that the autoscaler can remove the node as idle.
 """
+
+
+# Reads the metadata logs of stopped brokers from each node's disk, before a cluster is started.
+
+
+def read_logs_here(data_dir: str, brokers: Collection[int]) -> dict[int, MetadataLog]:
+    """Return the metadata log of each of these brokers, by broker id. Their data must be on this node."""
+    return asyncio.run(_read_logs(data_dir, brokers))
+
+
+async def _read_logs(data_dir: str, brokers: Collection[int]) -> dict[int, MetadataLog]:
+    logs = {}
+    for broker_id in brokers:
+        disk = RealDisk(broker_folder(data_dir, broker_id))
+        try:
+            logs[broker_id] = await read_metadata_log(disk)
+        finally:
+            await disk.close()
+    return logs
+
+
+read_logs: Final = ray.remote(read_logs_here)
+"""The Ray task that runs :func:`read_logs_here` on a given node."""
 
 
 class RayNode(msgspec.Struct, frozen=True):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
@@ -19,16 +19,20 @@ from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.hosting.dead_letter_counts import Origin
 from raftlog.broker.hosting.dead_letter_topics import named_by_queues
 from raftlog.broker.metrics.group_lag import GroupLag
-from raftlog.broker.metrics.processor_metrics import status_samples
-from raftlog.broker.metrics.table_metrics import table_samples
 from raftlog.broker.partitions.assigned_replica import AssignedReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Replica
 from raftlog.broker.requests.status import disk_wait_s, forgets_task_ids, out_of_service_rows
+from raftlog.config import TopicConfig
 from raftlog.errors import RaftlogError
-from raftlog.net.rpc_processors import GroupStatusRow
+from raftlog.model.stateful import FOREVER
+from raftlog.model.table_findings import TABLES_PREFIX, parse_findings
+from raftlog.model.worker_status import error_type_of
+from raftlog.net.rpc_processors import GroupStatusRow, ProcessorRow
 from raftlog.raft.quorum import voter_ids
 from raftlog.raft.types import Role
+from raftlog.state.groups import Key, Offset
+from raftlog.state.metadata import MetadataState
 from raftlog.telemetry import catalogue as c
 from raftlog.telemetry.catalogue import Sample
 from raftlog.telemetry.counters import Latency
@@ -397,3 +401,75 @@ class BrokerSampler:
         oldest_age_s = max(broker.wall_ms() - oldest_ms, 0) / 1000 if oldest_ms else 0
         yield Sample(c.ARCHIVE_OLDEST_POINT, (oldest_age_s,))
         yield Sample(c.ARCHIVE_HELD, (broker.cut_maker.held_bytes if broker.cut_maker else 0,))
+
+
+# Turns the status of groups and processors into metrics.
+
+
+def status_samples(row: GroupStatusRow, image: MetadataState) -> Iterator[Sample]:
+    """Yield the metrics of one group."""
+    group = row.group_id
+    oldest: dict[str, float] = {}
+    for unread in row.unread:
+        if (topic := image.topic_by_id(unread.topic_id)) is not None:
+            oldest[topic.name] = max(oldest.get(topic.name, 0.0), unread.age_s)
+    for name, age_s in oldest.items():
+        yield Sample(c.OLDEST_UNREAD, (age_s,), (group, name))
+
+    stalled_s = max((unread.stalled_s for unread in row.unread), default=0.0)
+    yield Sample(c.GROUP_STALLED, (stalled_s,), (row.presence, group))
+
+    if row.processor is not None:
+        yield from _processor_samples(group, row.processor)
+
+
+def _processor_samples(group: str, processor: ProcessorRow) -> Iterator[Sample]:
+    """Yield the metrics of the processor (a ``log.process`` call) that reads for a group."""
+    summary = processor.summary
+    yield Sample(c.PROCESSOR_STATE, (summary.for_s,), (summary.state, group))
+    for state, count in Counter(worker.report.state for worker in processor.workers).items():
+        yield Sample(c.PROCESSOR_WORKERS, (count,), (state, group))
+    if summary.state_entries:
+        yield Sample(c.STATE_ENTRIES, (summary.state_entries,), (group,))
+        yield Sample(c.STATE_BYTES, (summary.state_bytes,), (group,))
+
+    if summary.error is not None:
+        # Export only the type. A message may quote a record, metrics are not protected by ACLs, and Ray keeps
+        # a series for every value that a tag has ever had.
+        yield Sample(c.PROCESSOR_ERROR, (summary.error_age_s,), (error_type_of(summary.error), group))
+
+    # ``time`` is set for a processor that uses event time.
+    if (time := processor.time) is not None:
+        yield Sample(c.RECENT_RECORDS, (time.recent_late,), ("late", group))
+        yield Sample(c.RECENT_RECORDS, (time.recent_records - time.recent_late,), ("on_time", group))
+        for partition in time.partitions:
+            if partition.watermark is not None and partition.watermark < FOREVER:
+                yield Sample(c.WATERMARK, (partition.watermark / 1000,), (group, str(partition.partition)))
+
+
+def table_samples(
+    row: GroupStatusRow, offsets: Mapping[Key, Offset], image: MetadataState
+) -> Iterator[Sample]:
+    """Yield the metrics of one group. A group that writes to no table has none."""
+    # A pipeline stores its findings, which are problems that a write to a table has reported, in the metadata
+    # of its committed offsets. That metadata begins with ``TABLES_PREFIX``.
+    for kind, found_at in parse_findings(offset.metadata for offset in offsets.values()).items():
+        yield Sample(c.TABLE_FINDING, (found_at,), (kind, row.group_id))
+
+    table_topic_ids = {
+        topic_id for (topic_id, _), offset in offsets.items() if offset.metadata.startswith(TABLES_PREFIX)
+    }
+    for topic_id in sorted(table_topic_ids):
+        topic = image.topic_by_id(topic_id)
+        if topic is None:
+            continue
+        config = TopicConfig.model_validate(topic.config)
+        # If the group stalls for longer than a compacted topic keeps its tombstones, the table may miss
+        # deletions.
+        if config.is_compacted:
+            stalled_s = max(
+                (unread.stalled_s for unread in row.unread if unread.topic_id == topic_id), default=0.0
+            )
+            # At a ratio of 1, the group has stalled for as long as the topic keeps its tombstones.
+            ratio = 1000 * stalled_s / max(config.delete_retention_ms, 1)
+            yield Sample(c.TOMBSTONE_EXPIRY, (ratio,), (row.group_id, topic.name))

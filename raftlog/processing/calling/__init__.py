@@ -1,7 +1,7 @@
 """Calls the user's code, and converts its arguments and results.
 
 Start with ``calls``, which takes the next records from the ``call_queue`` when the failure policy and the
-``rate_limit`` allow it. ``caller`` chooses the thread, and ``batch_call`` prepares a call with several
+rate limit allow it. ``caller`` chooses the thread, and ``batch_call`` prepares a call with several
 records. ``running_calls`` finds calls that hang, through the ``call_watch`` of each. ``call_outcomes`` passes
 each result to the failure policy, and carries out its decision.
 

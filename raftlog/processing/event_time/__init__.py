@@ -2,8 +2,8 @@
 
 Start with ``clock``, which owns the watermark of one source partition, and applies ``lateness`` to it.
 ``inputs`` pairs each clock with the records that wait, and ``partition`` combines a partition's inputs with
-its state. ``outliers`` recognizes a single record that is far ahead, and ``replay`` tracks the progress
-through old records. ``idleness`` and ``mirrored_inputs`` decide when a watermark may advance without records,
+its state. ``outliers`` recognizes a single record that is far ahead.
+``idleness`` and ``mirrored_inputs`` decide when a watermark may advance without records,
 and ``forwarding`` when it is sent to the next stage. ``window_bounds`` computes the windows to which a time
 belongs.
 

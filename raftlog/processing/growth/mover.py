@@ -26,17 +26,22 @@ from raftlog.model.stateful import NEVER
 from raftlog.net.rpc_cluster import AlterTopicRequest
 from raftlog.net.rpc_groups import GroupOffset, GroupRow, OffsetFetchRequest
 from raftlog.net.rpc_records import OFFSET_EARLIEST, OFFSET_LATEST
+from raftlog.processing.aggregates.blocks import decode_block, groups_of, picker
 from raftlog.processing.engine.function import FUNCTION
-from raftlog.processing.growth.cutting import cut_block_record, cut_entry
 from raftlog.processing.growth.marker import ANNOUNCED, COPIED, COPYING, Move, describe, move_in, phase_in
+from raftlog.processing.joins.chunks import chunk_in, encode
 from raftlog.processing.planning.internal_topics import Offsets, offsets_at
 from raftlog.processing.stateful_stage.progress_records import progress_by_partition, read_batches
 from raftlog.processing.stored_state.layout import (
+    BLOCK_HEADER,
+    BLOCK_PREFIX,
+    CURSOR,
     GROWTH_FORMAT,
     MOVED_HEADER,
     PROGRESS_KEY,
     SHARED_PREFIX,
     WATERMARK_HEADER,
+    BlockHeader,
     Forwarded,
     Growth,
     InputProgress,
@@ -48,6 +53,7 @@ from raftlog.processing.stored_state.layout import (
 from raftlog.record.partitioner import DefaultPartitioner
 from raftlog.record.timed_rows import TimedRows
 from raftlog.record.types import Headers, Record, TopicPartition
+from raftlog.util.lazy_numpy import np
 
 RECORDS_MAX: Final = 20_000
 """The most entries, or waiting records, that one transaction moves."""
@@ -58,6 +64,9 @@ _BOUNDARY: Final = (WATERMARK_HEADER, msgspec.json.encode(Forwarded(0, {}))), (M
 """The headers of a boundary record. The first one keeps it from counting as data."""
 _Row: TypeAlias = tuple[bytes | None, bytes | None, int, Headers]
 """A record's value, key, timestamp and headers."""
+
+type Destinations = Callable[[Sequence[bytes]], list[int]]
+"""Returns the new partition of each key."""
 
 
 class Stopped(Exception):
@@ -513,3 +522,39 @@ def _in_chunks(sizes: Collection[int]) -> Iterator[slice]:
             yield slice(start, stop)
             start = stop
             total = 0
+
+
+# Cuts blocks and chunks by key, so that each partition of a grown stage gets its own share.
+
+
+def _cut_block(data: bytes, destinations: Destinations) -> dict[int, bytes]:
+    block = decode_block(data)
+    return {index: share.encode() for index, share in block.cut(destinations(block.keys)).items()}
+
+
+def cut_entry(
+    address: bytes, entry: bytes, partitions: Iterable[int], destinations: Destinations
+) -> dict[int, bytes]:
+    """Return each partition's share of a shared entry, unless that is empty. All partitions need the
+    cursor.
+    """
+    if address == CURSOR:
+        return dict.fromkeys(partitions, entry)
+    if address.startswith(BLOCK_PREFIX):
+        return {index: b" " + share for index, share in _cut_block(entry[1:], destinations).items()}
+
+    timer, _, _ = entry.partition(b" ")
+    chunk = chunk_in(entry)
+    return {
+        index: b"%s %s" % (timer, encode(list(map(picker(positions), chunk))))
+        for index, positions in groups_of(np.array(destinations(chunk.keys)))
+    }
+
+
+def cut_block_record(
+    record: Record, header: BlockHeader, destinations: Destinations
+) -> Iterator[tuple[int, bytes, Headers]]:
+    """Yield each partition's share of a waiting block, with its headers. The first counts all records."""
+    for index, share in _cut_block(record.value or b"", destinations).items():
+        yield index, share, ((BLOCK_HEADER, msgspec.json.encode(header)),)
+        header = msgspec.structs.replace(header, count=0)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -18,12 +18,15 @@ from typing import Any, Final
 from raftlog.client.admin.queues import QueueAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import TopicView
+from raftlog.client.consumer.missing_records import PROCESSOR_SETTING
 from raftlog.client.consumer.offsets import LOOKUP_TIMEOUT_S
 from raftlog.client.consumer.read_ends import ReadEnds
 from raftlog.client.producer.aio_producer import Producer
 from raftlog.client.work.dead_letters import dead_letter
 from raftlog.client.work.work import Work
-from raftlog.errors import RaftlogError
+from raftlog.errors import OffsetOutOfRange, RaftlogError
+from raftlog.model.losses import Loss, recovery_advice
+from raftlog.net.rpc_losses import FindSkippedRequest
 from raftlog.processing.calling.calls import Calls
 from raftlog.processing.item import Item
 from raftlog.processing.mirror.arguments import Mirror
@@ -31,7 +34,6 @@ from raftlog.processing.mirror.source import MirrorSource
 from raftlog.processing.source_protocol import POLL_S, RejectedOutput, Source
 from raftlog.processing.sources.partition_source import PartitionSource
 from raftlog.processing.sources.retrying_source import RetryingSource
-from raftlog.processing.sources.skipped_tasks import SkippedTasks
 from raftlog.processing.sources.state_retries import RetryingStateSource
 from raftlog.processing.sources.task_results import send_task_results
 from raftlog.queues.concurrent_prefetch import OVERDUE_S, ConcurrentPrefetch
@@ -39,9 +41,61 @@ from raftlog.queues.core import QueueCore
 from raftlog.queues.receiver import CHUNK_MAX, PREFETCH_S, TaskChunk, TaskReceiver
 from raftlog.queues.task import Task
 from raftlog.queues.worker import STUCK_CHECK_INTERVAL_S
+from raftlog.util.commands import shell_command
 
 _FAILING_TASKS_MAX: Final = 10_000
 """A worker that holds this many failing tasks takes no further ones."""
+
+LOOKUP_INTERVAL_S: Final = 10.0
+
+
+# Stops a processor with `order="none"` or `"key"` if records were deleted before it had finished them.
+#
+# Such a processor reads a queue, which moves past deleted records by itself. The brokers store a report of
+# the loss first, so the workers raise an error until an operator has acknowledged that report.
+
+
+class SkippedTasks:
+    """Watches the report of one group's skipped records, unless the program has allowed skipping."""
+
+    def __init__(self, cluster: ClusterClient, work: Work) -> None:
+        self._cluster = cluster
+        self._work = work
+        self._may_skip = work.consumer_config().skips_missing_records
+        self._loss: Loss | None = None
+
+    async def look_up(self) -> None:
+        """Fetch the report, for :meth:`check`."""
+        if self._may_skip:
+            return
+        cluster = self._cluster
+        request = FindSkippedRequest(self._work.group)
+        response, _ = await cluster.call_leader(cluster.metadata_view, request, timeout=LOOKUP_TIMEOUT_S)
+        self._loss = response.loss
+
+    async def keep_looking_up(self) -> None:
+        """Repeat the lookup in the background, so that the worker continues while the metadata is down."""
+        while not self._may_skip:
+            await asyncio.sleep(LOOKUP_INTERVAL_S)
+            with suppress(RaftlogError):  # The next lookup finds the report.
+                await self.look_up()
+
+    def check(self) -> None:
+        """Raise OffsetOutOfRange if the latest lookup has found a report."""
+        loss = self._loss
+        if loss is None:
+            return
+
+        topic = self._work.source[0]
+        cluster = self._cluster.name
+        acknowledge = shell_command("raftlog acknowledge", f"{loss.number}-{loss.total}", cluster=cluster)
+        raise OffsetOutOfRange(
+            f"up to {loss.total - loss.acknowledged} records or tombstones of {topic!r} were deleted before "
+            f"group {self._work.group!r} had finished them",
+            topic=topic,
+            hint=f"to continue without them, pass {PROCESSOR_SETTING}, or run {acknowledge}; "
+            f"{recovery_advice(topic, cluster)}",
+        )
 
 
 def source_for(cluster: ClusterClient, work: Work, calls: Calls) -> Source[Any]:

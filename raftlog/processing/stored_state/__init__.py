@@ -2,5 +2,5 @@
 
 Start with ``layout``, which defines the records of the state topic. ``values`` is the default encoding of a
 value, and ``window_blocks`` that of a key's open windows. ``store`` holds a partition's entries in memory,
-with its ``timers``. ``rewind_marker`` keeps workers from running on a half-finished rewind.
+with its timers. ``rewind_marker`` keeps workers from running on a half-finished rewind.
 """

@@ -17,7 +17,7 @@ from typer.testing import CliRunner
 from raftlog import Log
 from raftlog.actors.cluster.cluster_archive import ClusterArchive
 from raftlog.actors.cluster_spec import ClusterSpec
-from raftlog.actors.nodes.metadata_logs import read_logs_here
+from raftlog.actors.nodes.node_inventory import read_logs_here
 from raftlog.archive.cuts import newest_cut
 from raftlog.archive.open_bucket import open_bucket
 from raftlog.broker.recovery.from_archive.takeover import Takeover

@@ -16,7 +16,7 @@ from raftlog.archive.topics import ArchivedTopics
 from raftlog.archive.volumes import volume_name
 from raftlog.broker.archiving.volumes import archiver
 from raftlog.broker.archiving.volumes.archive_upkeep import SCAN_INTERVAL_S
-from raftlog.broker.archiving.volumes.bundling import choose_bundles
+from raftlog.broker.archiving.volumes.archiver import choose_bundles
 from raftlog.broker.recovery.from_archive import cut_check
 from raftlog.client.admin.health import archive as archive_rules
 from raftlog.client.admin.health import judge

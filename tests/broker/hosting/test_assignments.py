@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.broker.hosting.assignments import Assignments
-from raftlog.broker.hosting.replica_manager import ReplicaManager
+from raftlog.broker.hosting.replica_manager import Assignments, ReplicaManager
 from raftlog.broker.replication.replica import Replica
 from raftlog.client.admin.topics import Admin
 from raftlog.state.image import Partition, Topic

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from raftlog import EventTime, State, windows
-from raftlog.processing.stored_state.timers import TimerQueue
+from raftlog.processing.stored_state.store import TimerQueue
 from raftlog.testing import ProcessDriver
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from raftlog import EventTime, Output, joins
-from raftlog.broker.coordinators.time_reports import TimeReports, check_time_status
+from raftlog.broker.coordinators.worker_reports import TimeReports, check_time_status
 from raftlog.cli.groups import _print_group
 from raftlog.errors import ConfigError
 from raftlog.model.time_status import RECENT_S, LateRecords, PartitionTime, TimeStatus

@@ -13,7 +13,7 @@ the disks.
    leader is harmless: nothing ever refers to it.
 3. Each replica deletes its oldest archived segments when the topic's local retention says so or its disk is
    nearly full. It first verifies that the archive has the volumes (``volume_upkeep.py``).
-4. The leader keeps the partition's state small. It bundles old volumes (``bundling.py``), and forgets the
+4. The leader keeps the partition's state small. It bundles old volumes, and forgets the
    aborted transactions whose segments all replicas have deleted.
 
 Compacted topics are not offloaded yet: their replicas keep all volumes on disk. Replicas also keep the few
@@ -26,13 +26,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from bisect import bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from raftlog.broker.archiving.access.archive import Archive
-from raftlog.broker.archiving.volumes.bundling import bundle_old_volumes
 from raftlog.broker.archiving.volumes.volume_upkeep import VolumeUpkeep
 from raftlog.broker.partitions.compaction import PartitionCompaction
 from raftlog.broker.partitions.record_replica import RecordReplica
@@ -40,6 +39,7 @@ from raftlog.broker.partitions.retention import Retention, last_index_below
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, Busy, RaftlogError
 from raftlog.model.volume import LISTED_VOLUMES_MAX, Volume
 from raftlog.state.partition import AddVolumes, ForgetAborted, PartitionState
+from raftlog.storage.config import StorageConfig
 from raftlog.storage.segments.ranges import (
     count_below_offset,
     count_beyond_size,
@@ -49,6 +49,7 @@ from raftlog.storage.segments.ranges import (
     sum_bytes,
 )
 from raftlog.storage.segments.segment import SEGMENT_HEADER_BYTES, Segment
+from raftlog.storage.volumes.bundles import encode_bundle
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
 
 logger = logging.getLogger("raftlog.broker")
@@ -438,3 +439,73 @@ class PartitionArchiving:
 
 def _size(segment: Segment) -> int:
     return segment.append_position - SEGMENT_HEADER_BYTES
+
+
+# Keeps a partition's list of archived volume files short, by replacing many old entries with one bundle.
+#
+# A bundle is an index file that describes many volume files (:mod:`raftlog.storage.volumes.bundles`). The
+# leader writes the bundle to its own disk and to the archive, and then commits `SetVolumes` with the shorter
+# list. The other replicas fetch the bundle before they switch to that list, just as they fetch the output of
+# a compaction.
+
+
+def choose_bundles(volumes: Sequence[Volume], config: StorageConfig) -> Iterator[int]:
+    """Choose groups of consecutive volume files to replace with bundles, and yield the position of each group
+    in ``volumes``, oldest first.
+
+    A bundle is one list entry that stands for many files. The function stops as soon as the list would be
+    short enough. The newest volume is never bundled, because it says where the Raft log continues.
+    """
+    size = config.volumes_per_bundle
+    excess = len(volumes) - config.volume_list_length
+    run_length = 0
+    for position in range(len(volumes) - 1):
+        if excess <= 0:
+            return
+        volume = volumes[position]
+        run_length = 0 if volume.is_on_disk or volume.is_lost else run_length + 1
+        if run_length == size:
+            yield position + 1 - size
+            excess = excess - size + 1
+            run_length = 0
+
+
+async def bundle_old_volumes(
+    partition: RecordReplica, compaction: PartitionCompaction, archive: Archive
+) -> None:
+    """Shorten the partition's list of volumes if it has become too long. Only the leader can do this.
+
+    Raises:
+        RaftlogError: The list is unchanged, and the caller tries again later.
+    """
+    files = partition.log.volumes
+    config = partition.log.config
+
+    async with compaction.files.volumes_lock:
+        staged = partition.check_leading()
+        term = partition.node.term
+        volumes = staged.volumes
+        index = staged.applied_index
+        # In the new list, each bundle (an index file) replaces a run of volumes. ``end`` is the position in
+        # ``volumes`` up to which the new list has been built.
+        shorter: list[Volume] = []
+        bundles: list[Volume] = []
+        end = 0
+        try:
+            for start in choose_bundles(volumes, config):
+                stop = start + config.volumes_per_bundle
+                bundle, data = encode_bundle(volumes[start:stop], term, index)
+                await archive.store_volume(partition.log.spec, bundle, data)
+                await files.store_bundle(bundle, data)
+                bundles.append(bundle)
+                shorter += (*volumes[end:start], bundle)
+                end = stop
+            # Commit the shortened list of volume files only if the Raft term is unchanged. Otherwise, another
+            # leader may have changed the list during the uploads above, and this commit would overwrite that
+            # change.
+            if bundles and partition.node.term == term:
+                await compaction.files.commit_volumes((*shorter, *volumes[end:]))
+        finally:
+            # Delete the newly written bundle files if the commit did not happen. The call is also safe after
+            # a successful commit, because ``remove`` skips the files that the replica is using.
+            await files.remove(bundles)

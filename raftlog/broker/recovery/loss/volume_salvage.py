@@ -1,7 +1,7 @@
 """Lets a leader replace the volumes that are damaged on every replica and in the archive.
 
 The records around the damage then become readable again, and new replicas can copy them. Readers are told
-which records are lost (:mod:`raftlog.broker.requests.missing_records`).
+which records are lost (:mod:`raftlog.broker.requests.reading`).
 """
 
 from __future__ import annotations

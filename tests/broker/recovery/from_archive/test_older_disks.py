@@ -9,8 +9,8 @@ from functools import partial
 import pytest
 
 from raftlog import aio
+from raftlog.archive.object_store import translate_error
 from raftlog.archive.ownership import take
-from raftlog.archive.store_errors import translate_error
 from raftlog.broker.recovery.forced.forced_recovery import examine, force_recovery
 from raftlog.errors import ArchiveRefused, ArchiveUnavailable, DataDirError
 from raftlog.storage.witnessed import WITNESSED_PATH
