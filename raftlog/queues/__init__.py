@@ -32,8 +32,8 @@ one event loop and owns these parts:
   has named no group, ``default_group`` checks the default. ``task_ids`` checks that an id fits its record,
   and ``successors`` links a failed task to its retry.
 
-The ``work`` methods are implemented in ``sync_work`` and ``aio_work``, which share ``running``,
-``task_function``, ``healing`` and ``until_end``.
+The ``work`` methods are implemented in ``sync_work`` and ``aio_work``, which share ``work_loop``,
+``running``, ``task_function``, ``healing`` and ``until_end``.
 ``task_admin`` and ``dead_letter_admin`` implement the operator commands, and read tasks through ``browsing``.
 
 This package may import ``client`` and the foundations. What it shares with ``log.process`` is in

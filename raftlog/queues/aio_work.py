@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
-import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import closing, suppress
 from functools import partial
@@ -17,7 +16,7 @@ from typing import Any, Protocol
 
 from raftlog.client.cluster.waiting import Deadline, Waiters, wait_until
 from raftlog.client.work.runner import ThreadPool, construct_on_worker_thread
-from raftlog.errors import Closed, RaftlogError
+from raftlog.errors import RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
 from raftlog.queues.healing import WorkFunction
@@ -26,7 +25,6 @@ from raftlog.queues.running import (
     FLUSH_GRACE_S,
     INTERRUPT_GRACE_S,
     REPLACED_STOP_S,
-    RUN_ALONE_WAIT_S,
     RunningTasks,
     final_flush,
 )
@@ -34,6 +32,7 @@ from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
 from raftlog.queues.task_function import Function, check_function, construct, is_constructed_once
 from raftlog.queues.until_end import log_what_is_left, wait_for_end
+from raftlog.queues.work_loop import WorkLoop
 
 
 class WorkableQueue(Stoppable, Protocol):
@@ -49,25 +48,22 @@ class WorkableQueue(Stoppable, Protocol):
     async def flush(self, timeout: float | None = None) -> None: ...
 
 
-class AioWork:
+class AioWork(WorkLoop[AsyncIterator[Task]]):
     """Calls a function for each task of a queue, on the running event loop. This is the asyncio counterpart
     of :class:`~raftlog.queues.sync_work.WorkThreads`.
     """
 
     def __init__(self, queue: WorkableQueue, fn: Function, count: int) -> None:
-        self._queue = queue
-        self._fn = WorkFunction(queue._core.context.topic, fn)
-        self._is_async = inspect.iscoroutinefunction(fn)
-        self._count = count
         self._loop = asyncio.get_running_loop()
-        self._running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
+        running = RunningTasks(queue._core, self._loop.call_soon, queue._changed, None)
+        function = WorkFunction(queue._core.context.topic, fn)
+        super().__init__(queue, function, count, running, retries_on_error=False)
+        self._queue = queue
+        self._is_async = inspect.iscoroutinefunction(fn)
         self._workers: list[asyncio.Task[None]] = []
         self._threads = ThreadPool("raftlog-task")
         self._context = contextvars.copy_context()
         """The context variables of regular functions, including any that a constructor has set."""
-        self._stop_timeout: float | None = None
-        self._error: Exception | None = None
-        """The error that stopped the queue, if any. :meth:`run` raises it."""
 
     async def run(self, stop_timeout: float | None, until: str | None = None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.aio.Queue.work`."""
@@ -95,7 +91,7 @@ class AioWork:
                 self._loop.create_task(self._run_worker(is_first=number == 0))
                 for number in range(self._count)
             ]
-            self._running.supervise(self._replace_worker)
+            self._running.supervise(self._replace_abandoned_worker)
 
             try:
                 is_at_end = await self._wait_for_stop(until)
@@ -125,17 +121,13 @@ class AioWork:
     async def _wait_for_stop(self, until: str | None) -> bool:
         """Wait until the worker must stop, and return whether that is because it has reached ``until``."""
         if until is None:
-            await self._wait(self._running.is_stopped, None)
+            await self._pause(self._running.is_stopped, None)
             return False
         try:
             return await wait_for_end(self._queue._core, self._running)
         except RaftlogError as error:
             self._error = self._error or error
             return False
-
-    def done(self) -> bool:
-        """Return whether :meth:`run` has returned."""
-        return self._running.has_returned
 
     def _supersede(self, error: RaftlogError) -> None:
         self._error = self._error or error
@@ -146,22 +138,13 @@ class AioWork:
         """Make :meth:`run` return soon, and wait for that. ``log.stop_processors`` calls this."""
         self._stop_timeout = REPLACED_STOP_S
         self._running.end()
-        await self._wait(self.done, REPLACED_STOP_S + FLUSH_GRACE_S + INTERRUPT_GRACE_S)
-
-    def _replace_worker(self) -> None:
-        error = self._running.too_many_abandoned(self._count)
-        if error is None:
-            self._workers = [worker for worker in self._workers if not worker.done()]
-            self._workers.append(self._loop.create_task(self._run_worker(is_first=False)))
-        else:
-            self._error = self._error or error
-            self._running.end()
+        await self._pause(self.done, REPLACED_STOP_S + FLUSH_GRACE_S + INTERRUPT_GRACE_S)
 
     async def _stop(self, timeout: float | None, flush_grace_s: float) -> int:
         self._running.end()
         self._running.log_stopping(timeout)
         flush_deadline = Deadline(None if timeout is None else timeout + flush_grace_s, self._loop.time)
-        await self._wait(self._running.is_empty, timeout)
+        await self._pause(self._running.is_empty, timeout)
 
         unfinished = self._running.cut_off(0.0)
         for worker in self._workers:
@@ -171,82 +154,31 @@ class AioWork:
         await asyncio.wait(self._workers, timeout=INTERRUPT_GRACE_S)
         return len(unfinished)
 
-    async def _wait(self, condition: Callable[[], bool], timeout: float | None) -> None:
+    async def _pause(self, condition: Callable[[], bool], timeout: float | None) -> None:
         deadline = Deadline(timeout, self._loop.time)
         while not condition() and await wait_until(partial(self._running.when, condition), deadline.left()):
             pass
 
-    async def _run_worker(self, is_first: bool) -> None:
-        running = self._running
-        is_abandoned = False
-        try:
-            while not (is_abandoned or running.is_stopped()):
-                await self._wait(running.may_start_tasks, None)
-                if running.claim_replacement():
-                    await self._replace()
-                    continue
-                is_abandoned = await self._iterate(logs_start=is_first and not running.has_paused)
-        except Closed:
-            pass
-        except Exception as error:  # noqa: BLE001  run() raises it
-            self._error = self._error or error
-        finally:
-            if not is_abandoned:
-                self._running.end()
+    def _start_worker(self) -> None:
+        self._workers = [worker for worker in self._workers if not worker.done()]
+        self._workers.append(self._loop.create_task(self._run_worker(is_first=False)))
 
-    async def _replace(self) -> None:
-        """Replace the broken worker once its running tasks have ended, unless one of them succeeds."""
-        running = self._running
-        try:
-            await self._wait(lambda: running.is_empty() or running.is_stopped(), RUN_ALONE_WAIT_S)
-            if running.begin_replacement():
-                for failures in itertools.count(1):
-                    if running.is_stopped() or (error := await self._renew()) is None:
-                        break
-                    await self._wait(running.is_stopped, running.note_failed_constructor(error, failures))
-        finally:
-            running.end_replacement()
+    async def _iteration(self) -> tuple[AsyncIterator[Task], TaskReceiver] | None:
+        return await self._queue._iteration()
+
+    async def _next_task(self, tasks: AsyncIterator[Task]) -> Task | None:
+        return await anext(tasks, None)
+
+    async def _flush(self, timeout: float) -> None:
+        await self._queue.flush(timeout)
 
     async def _renew(self) -> BaseException | None:
         if self._is_async:
             return await self._fn.renew_async()
         return await self._threads.submit(partial(self._context.run, self._fn.renew))
 
-    async def _iterate(self, *, logs_start: bool) -> bool:
-        """Process tasks one at a time, until the queue is stopped or closed.
-
-        Also return early if a task that may crash the process has to run with no other task alongside it.
-        Return True if the caller was abandoned and replaced while it ran a task.
-        """
+    async def _call(self, task: Task) -> None:
         running = self._running
-        iteration = await self._queue._iteration()
-        if iteration is None:
-            return False
-        if logs_start:
-            running.log_started(self._count)
-
-        tasks, receiver = iteration
-        with running.iterating(receiver):
-            async for task in tasks:
-                # ``admit`` releases the task if it may not start now.
-                if not running.admit(task):
-                    break
-                try:
-                    await self._run_task(task)
-                finally:
-                    is_abandoned = running.leave(task)
-                if is_abandoned:
-                    return True
-        return False
-
-    async def _run_task(self, task: Task) -> None:
-        running = self._running
-        if running.must_run_alone(task):
-            await self._wait(partial(running.is_alone, task), RUN_ALONE_WAIT_S)
-            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
-                await self._queue.flush(RUN_ALONE_WAIT_S)
-            if running.is_stopped() or task.is_lost:
-                return
         work = running.call(self._fn.call, task) if self._is_async else await self._call_on_thread(task)
         if work is not None:
             await running.watch(task, work)

@@ -15,8 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from queue import SimpleQueue
-from time import monotonic
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftlog.client.cluster.io_thread import IoThread
 from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
@@ -29,7 +28,7 @@ from raftlog.client.work.runner import (
     release_frames,
     start_thread,
 )
-from raftlog.errors import Closed, RaftlogError
+from raftlog.errors import RaftlogError
 from raftlog.queues.core import QueueCore
 from raftlog.queues.gating import joined_gate, wait_at_gate
 from raftlog.queues.healing import WorkFunction
@@ -38,7 +37,6 @@ from raftlog.queues.running import (
     FLUSH_GRACE_S,
     INTERRUPT_GRACE_S,
     REPLACED_STOP_S,
-    RUN_ALONE_WAIT_S,
     FailureHandler,
     RunningTasks,
     final_flush,
@@ -47,14 +45,11 @@ from raftlog.queues.stop_signals import Stoppable, stopped_by_signals
 from raftlog.queues.task import Task
 from raftlog.queues.task_function import Function, check_function, construct, is_constructed_once
 from raftlog.queues.until_end import log_what_is_left, wait_for_end
+from raftlog.queues.work_loop import WorkLoop
 
 log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
-
-_FIRST_PAUSE_S: Final = 1.0
-PAUSE_S_MAX: Final = 60.0
-"""Maximum backoff after an error, for threads that retry instead of stopping the queue."""
 
 
 class WorkableQueue(Stoppable, Protocol):
@@ -114,7 +109,7 @@ class _FirstThread:
             self._next_job.put(None)
 
 
-class WorkThreads:
+class WorkThreads(WorkLoop[Iterator[Task]]):
     """Calls a function for each task of a queue on a pool of threads, until the queue is stopped or closed.
 
     Args:
@@ -137,17 +132,14 @@ class WorkThreads:
         retries_on_error: bool = False,
         coroutines: Coroutines | None = None,
     ) -> None:
+        core = queue._core
+        running = RunningTasks(core, queue._io.call_soon, queue._changed, failed)
+        function = WorkFunction(core.context.topic, fn)
+        super().__init__(queue, function, count, running, retries_on_error=retries_on_error)
         self._queue = queue
-        self._fn = WorkFunction(queue._core.context.topic, fn)
-        self._count = count
-        self._retries_on_error = retries_on_error
-        self._running = RunningTasks(queue._core, queue._io.call_soon, queue._changed, failed)
         self._coroutines = coroutines or LoopThread("raftlog-async")
         self._first_thread = _FirstThread("raftlog-task-0")
         self._thread_numbers = itertools.count(1)
-        self._stop_timeout: float | None = None
-        self._error: Exception | None = None
-        """The error that stopped the queue, if any. :meth:`run` raises it."""
 
     def run(self, stop_timeout: float | None, until: str | None = None) -> int:
         """Process tasks until the queue is stopped. See :meth:`raftlog.Queue.work`."""
@@ -243,10 +235,6 @@ class WorkThreads:
             self._error = self._error or error
             return False
 
-    def done(self) -> bool:
-        """Return whether :meth:`run` has returned."""
-        return self._running.has_returned
-
     def _supersede(self, error: RaftlogError) -> None:
         self._error = self._error or error
         self._interrupt()
@@ -259,23 +247,14 @@ class WorkThreads:
 
     def start(self) -> None:
         """Start the threads, and return without waiting for them."""
-        self._first_thread.run(partial(self._run_worker, is_first=True))
+        self._first_thread.run(partial(self._run_on_thread, is_first=True))
         for _ in range(self._count - 1):
-            self._start_thread()
-        self._queue._io.call_soon(self._running.supervise, self._replace_thread)
+            self._start_worker()
+        self._queue._io.call_soon(self._running.supervise, self._replace_abandoned_worker)
 
-    def _start_thread(self) -> None:
+    def _start_worker(self) -> None:
         name = f"raftlog-task-{next(self._thread_numbers)}"
-        start_thread(name, partial(self._run_worker, is_first=False))
-
-    def _replace_thread(self) -> None:
-        # Without :meth:`run`, nothing would raise the error, and the process would live on without a worker.
-        error = None if self._retries_on_error else self._running.too_many_abandoned(self._count)
-        if error is None:
-            self._start_thread()
-        else:
-            self._error = self._error or error
-            self._running.end()
+        start_thread(name, partial(self._run_on_thread, is_first=False))
 
     def stop(self, timeout: float | None, delay: float = 0.0, flush_grace_s: float = FLUSH_GRACE_S) -> int:
         """Stop the queue, and wait up to ``timeout`` seconds for the running tasks.
@@ -305,106 +284,32 @@ class WorkThreads:
         while not condition() and not deadline.over():
             block_until(partial(self._running.when, condition), deadline.left())
 
-    def _run_worker(self, is_first: bool) -> None:
-        """Process tasks on this thread until the queue is stopped, or the thread is abandoned.
+    def _run_on_thread(self, is_first: bool) -> None:
+        """Run the loop on this thread. The methods below block, so the coroutine ends in its first step."""
+        with suppress(StopIteration):
+            self._run_worker(is_first).send(None)
+            raise AssertionError("the loop of a thread must not suspend")
 
-        A thread is *abandoned* if its task has exceeded the time limit, and another thread has replaced it.
-        Only the first thread logs the start and the outages.
-        """
+    async def _pause(self, condition: Callable[[], bool], timeout: float | None) -> None:
+        self._wait(condition, timeout)
+
+    async def _iteration(self) -> tuple[Iterator[Task], TaskReceiver] | None:
+        return self._queue._iteration()
+
+    async def _next_task(self, tasks: Iterator[Task]) -> Task | None:
+        return next(tasks, None)
+
+    async def _flush(self, timeout: float) -> None:
+        self._queue.flush(timeout)
+
+    async def _call(self, task: Task) -> None:
         running = self._running
-        backoff_s = _FIRST_PAUSE_S
-        is_abandoned = False
-        try:
-            while not (is_abandoned or running.is_stopped()):
-                self._wait(running.may_start_tasks, None)
-                if running.claim_replacement():
-                    self._replace()
-                    continue
-                began = monotonic()
-                try:
-                    is_abandoned = self._iterate(logs_start=is_first and not running.has_paused)
-                except Closed:
-                    return
-                except RaftlogError as error:
-                    if not self._retries_on_error:
-                        raise
-                    if monotonic() - began > PAUSE_S_MAX:
-                        # The iteration has worked for a while, so this is a new outage.
-                        backoff_s = _FIRST_PAUSE_S
-                    self._back_off(error, backoff_s, is_first=is_first)
-                    backoff_s = min(2 * backoff_s, PAUSE_S_MAX)
-        except Exception as error:  # noqa: BLE001  run() raises it
-            self._error = self._error or error
-        finally:
-            # An abandoned thread has a replacement. If any other thread ends, the whole ``work`` call ends.
-            if not is_abandoned:
-                self._running.end()
-
-    def _back_off(self, error: RaftlogError, backoff_s: float, *, is_first: bool) -> None:
-        """Wait after a failure to receive tasks. Only the first thread logs it."""
-        if is_first:
-            log.warning(
-                "cannot receive tasks from %s, retrying in %.0f s: %s",
-                self._queue,
-                backoff_s,
-                error,
-            )
-        self._wait(self._running.is_stopped, backoff_s)
-
-    def _replace(self) -> None:
-        """Replace the broken worker once its running tasks have ended, unless one of them succeeds."""
-        running = self._running
-        try:
-            self._wait(lambda: running.is_empty() or running.is_stopped(), RUN_ALONE_WAIT_S)
-            if running.begin_replacement():
-                for failures in itertools.count(1):
-                    if running.is_stopped() or (error := self._renew()) is None:
-                        break
-                    self._wait(running.is_stopped, running.note_failed_constructor(error, failures))
-        finally:
-            running.end_replacement()
-
-    def _renew(self) -> BaseException | None:
-        if self._fn.is_async:
-            return self._coroutines.submit(self._fn.renew_async).result()
-        return self._fn.renew()
-
-    def _iterate(self, *, logs_start: bool) -> bool:
-        """Process tasks one at a time, until the queue is stopped or closed.
-
-        Also return early if a task that may crash the process has to run with no other task alongside it.
-        Return True if the caller was abandoned and replaced while it ran a task.
-        """
-        running = self._running
-        iteration = self._queue._iteration()
-        if iteration is None:
-            return False
-        if logs_start:
-            running.log_started(self._count)
-
-        tasks, receiver = iteration
-        with running.iterating(receiver):
-            for task in tasks:
-                # ``admit`` releases the task if it may not start now.
-                if not running.admit(task):
-                    break
-                try:
-                    self._run_task(task)
-                finally:
-                    is_abandoned = running.leave(task)
-                if is_abandoned:
-                    return True
-        return False
-
-    def _run_task(self, task: Task) -> None:
-        running = self._running
-        if running.must_run_alone(task):
-            self._wait(partial(running.is_alone, task), RUN_ALONE_WAIT_S)
-            with suppress(RaftlogError):  # if the flush fails, some tasks may be repeated
-                self._queue.flush(RUN_ALONE_WAIT_S)
-            if running.is_stopped() or task.is_lost:
-                return
         work = running.call(self._fn.call, task)
         if work is not None:
             with suppress(concurrent.futures.CancelledError):
                 self._coroutines.submit(partial(running.watch, task, work)).result()
+
+    async def _renew(self) -> BaseException | None:
+        if self._fn.is_async:
+            return self._coroutines.submit(self._fn.renew_async).result()
+        return self._fn.renew()
