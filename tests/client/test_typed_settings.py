@@ -6,13 +6,10 @@ Run ``python -m tests.client.test_typed_settings`` to regenerate that file.
 
 from __future__ import annotations
 
-import ast
 import inspect
-import itertools
 import re
 import subprocess
 import sys
-import textwrap
 import types
 from collections.abc import Callable
 from pathlib import Path
@@ -30,6 +27,7 @@ from tools.reference.settings import TEST_HOOKS
 
 MODULE = Path(written_settings.__file__)
 BEGIN = "# -- written by tests/client/test_typed_settings.py, from the models in raftlog/config --\n"
+PAGE = "docs/reference/settings.md"
 MODELS: dict[str, type[Settings]] = {
     "ProducerSettings": ProducerConfig,
     "ConsumerSettings": ConsumerConfig,
@@ -67,26 +65,11 @@ def type_of(kind: Any) -> str:
     return "None" if kind is type(None) else str(getattr(kind, "__name__", kind))
 
 
-def descriptions(model: type[Settings]) -> dict[str, str]:
-    """Return the docstring of each field of a settings model."""
-    (cls,) = ast.parse(textwrap.dedent(inspect.getsource(model))).body
-    assert isinstance(cls, ast.ClassDef)
-    found = {}
-    for field, text in itertools.pairwise(cls.body):
-        if (
-            isinstance(field, ast.AnnAssign)
-            and isinstance(text, ast.Expr)
-            and isinstance(text.value, ast.Constant)
-        ):
-            found[ast.unparse(field.target)] = " ".join(str(text.value.value).split())
-    return found
-
-
 def source() -> str:
     """Generate the source code of the settings classes."""
     parts = [BEGIN]
     for name, model in MODELS.items():
-        fields, texts = model.model_fields, descriptions(model)
+        fields = {each: field for each, field in model.model_fields.items() if each not in TEST_HOOKS}
         wider = WIDER
         # The return type of log.process does not depend on the value type, so its settings need not be
         # generic.
@@ -95,21 +78,15 @@ def source() -> str:
         generic = " Generic[ValueT]," if any("ValueT" in wider.get(each, "") for each in fields) else ""
         lines = [
             f"class {name}(TypedDict,{generic} total=False):",
-            f'    """Settings, as in :class:`raftlog.config.{model.__name__}`:',
+            f'    """Settings, which :class:`raftlog.config.{model.__name__}` and {PAGE} describe.',
+            "    Passing ``...`` is the same as omitting a setting.",
             "",
         ]
         for field_name, field in fields.items():
-            if field_name in TEST_HOOKS:
-                continue
-            text = f"- {field_name} = {'...' if field_name in model.matter_if_given else repr(field.default)}"
-            if field_name in texts:
-                text += f": {texts[field_name]}"
-            # Passing the number that applies without the setting may behave differently. The description
-            # then says what omitting it means, and the number must not look like a default.
-            is_described = "you omit it" in texts.get(field_name, "")
-            if field_name in model.matter_if_given and field.default is not None and not is_described:
-                text += f" If nothing else determines the value, it is {field.default!r}."
-            lines += textwrap.wrap(text, 110, initial_indent="    ", subsequent_indent="      ")
+            # Passing the number that applies without the setting may behave differently, so that number must
+            # not look like a default.
+            default = "..." if field_name in model.matter_if_given else repr(field.default)
+            lines.append(f"    - {field_name} = {default}")
         lines += ['    """', ""]
         for field_name, field in fields.items():
             kind = wider.get(field_name) or type_of(field.annotation)
@@ -134,10 +111,12 @@ def test_typed_settings_match_the_config_models() -> None:
     ("method", "setting"),
     [("producer", "linger_ms"), ("consumer", "max_poll_records"), ("process", "retries")],
 )
-def test_help_says_what_each_setting_does(log: Any, method: str, setting: str) -> None:
+def test_help_lists_the_settings_and_says_where_they_are_described(
+    log: Any, method: str, setting: str
+) -> None:
     text = inspect.getdoc(getattr(log, method)) or ""
     assert f"{setting} = " in text
-    assert len(text) > 1_000
+    assert PAGE in text
 
 
 @pytest.mark.parametrize("log", [raftlog.Log, aio.Log])
@@ -161,10 +140,7 @@ def test_signatures_list_the_settings_for_notebooks(log: Any, method: str, model
 
 def test_help_shows_no_default_that_behaves_differently_when_it_is_passed() -> None:
     text = inspect.getdoc(raftlog.Log.process) or ""
-    entry = " ".join(text.partition("- batch_records = ...: ")[2].partition("\n- ")[0].split())
-    assert "If you omit it" in entry
-    assert "default" not in entry
-    assert "the value, it is" not in entry
+    assert "- batch_records = ..." in text.splitlines()
 
 
 def displayed(method: str, model: type[Settings]) -> dict[str, Any]:
