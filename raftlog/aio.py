@@ -34,7 +34,7 @@ from raftlog.config import BrokerConfig
 from raftlog.config.environment import Environment, Transport
 from raftlog.processing.workers.aio_processing import AioProcessing as Processing
 from raftlog.queues.aio_queue import Queue
-from raftlog.util.units import Size, Span, seconds_of
+from raftlog.util.units import Size, Span
 
 __all__ = [
     "Consumer",
@@ -76,28 +76,7 @@ async def start(
     upgrade: bool = False,
 ) -> Log:
     """Start a cluster on Ray. This is the async version of :func:`raftlog.start`."""
-    options = StartOptions(
-        name=name,
-        brokers=brokers,
-        data_dir=data_dir,
-        ephemeral=ephemeral,
-        brokers_per_node=brokers_per_node,
-        replace_after=seconds_of(replace_after, "replace_after"),
-        config=config,
-        new=new,
-        kafka_port=kafka_port,
-        tls=tls,
-        archive=archive,
-        take_over=take_over,
-        cut=cut,
-        move_archive=move_archive,
-        recover_only=recover_only,
-        options_file=options_file,
-        label_selector=label_selector,
-        broker_cpus=broker_cpus,
-        broker_memory=broker_memory,
-        upgrade=upgrade,
-    )
+    options = StartOptions.from_arguments(locals())
     log = await asyncio.to_thread(lifecycle.start, options)
     return Log(log.bootstrap)
 

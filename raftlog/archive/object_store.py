@@ -6,7 +6,7 @@ not who created it.
 
 Reads have an idle timeout instead of a total timeout, so a slow transfer succeeds as long as bytes keep
 arriving. An interrupted read resumes where it stopped. For upload timeouts, see
-:mod:`raftlog.archive.object_store`.
+:class:`BandwidthEstimator`.
 
 Credentials come from the usual places on the node: environment variables, or the role of the machine or
 service account.

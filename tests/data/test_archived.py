@@ -23,7 +23,7 @@ from raftlog.archive.ownership import take
 from raftlog.archive.topics import NewestRecords
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.config import BrokerConfig
-from raftlog.data import archived, reading, source
+from raftlog.data import archived, reading
 from raftlog.data.archive_spans import attach_archived_volumes
 from raftlog.data.reading import read_span
 from raftlog.data.spans import split_spans
@@ -256,13 +256,13 @@ def test_errors_list_the_available_topics_and_clusters(archive: str, tmp_path: P
     with pytest.raises(
         DataNotFound, match=r"no data for cluster 'default' .*it contains sim: choose one with"
     ):
-        source.read_topic("orders", archive=archive)
+        raftlog.read_topic("orders", archive=archive)
     with pytest.raises(DataNotFound, match=r"sim is the folder of a single cluster.*its parent folder"):
-        source.read_topic("orders", archive=f"{archive}/sim")
+        raftlog.read_topic("orders", archive=f"{archive}/sim")
     with pytest.raises(DataNotFound, match="there is no cluster in"):
-        source.read_topic("orders", archive=tmp_path.as_uri())
+        raftlog.read_topic("orders", archive=tmp_path.as_uri())
     with pytest.raises(ConfigError, match="running cluster"):
-        source.read_topic("orders", archive=archive, group="billing")
+        raftlog.read_topic("orders", archive=archive, group="billing")
 
 
 def test_a_cluster_that_was_never_saved_has_nothing_to_read_yet(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from raftlog.util.units import Size, Span, seconds_of
+from raftlog.util.units import Size, Span
 
 if TYPE_CHECKING:
     from raftlog.api.log import Log
@@ -103,32 +103,11 @@ def start(
         AlreadyRunning: ``new``, ``cut`` or ``move_archive`` was given, but a cluster with this name is
             running. Or the running cluster lacks the requested data directory or archive.
     """
+    arguments = locals()  # Take this copy before the imports add their names.
     from raftlog.api import lifecycle
     from raftlog.client.cluster.start_options import StartOptions
 
-    options = StartOptions(
-        name=name,
-        brokers=brokers,
-        data_dir=data_dir,
-        ephemeral=ephemeral,
-        brokers_per_node=brokers_per_node,
-        replace_after=seconds_of(replace_after, "replace_after"),
-        config=config,
-        new=new,
-        kafka_port=kafka_port,
-        tls=tls,
-        archive=archive,
-        take_over=take_over,
-        cut=cut,
-        move_archive=move_archive,
-        recover_only=recover_only,
-        options_file=options_file,
-        label_selector=label_selector,
-        broker_cpus=broker_cpus,
-        broker_memory=broker_memory,
-        upgrade=upgrade,
-    )
-    return lifecycle.start(options)
+    return lifecycle.start(StartOptions.from_arguments(arguments))
 
 
 def connect(

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, Self
 
 import msgspec
+
+from raftlog.util.units import seconds_of
 
 if TYPE_CHECKING:
     from raftlog.config import BrokerConfig
@@ -41,6 +43,12 @@ class StartOptions(msgspec.Struct, frozen=True):
     """True only for ``raftlog archive restore --yes``, which may restore a cluster that is still waiting for
     its disks.
     """
+
+    @classmethod
+    def from_arguments(cls, arguments: Mapping[str, Any]) -> Self:
+        """Build the options from the arguments of ``raftlog.start`` or ``raftlog.aio.start``, by name."""
+        replace_after = seconds_of(arguments["replace_after"], "replace_after")
+        return cls(**{**arguments, "replace_after": replace_after})
 
     def is_set(self, name: str) -> bool:
         """Return whether the caller has chosen a value for this option."""

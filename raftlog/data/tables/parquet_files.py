@@ -185,10 +185,10 @@ def write_parquet(
     ds: ray.data.Dataset,
     folder: str,
     *,
-    create: pa.Schema | None = None,
-    accepted: frozenset[Risk] = frozenset(),
-    commit: Commit | None = None,
-    log: Log | None = None,
+    create: pa.Schema | None,
+    accepted: frozenset[Risk],
+    commit: Commit | None,
+    log: Log | None,
     **options: Any,
 ) -> WriteResult:
     """Write a Dataset to a folder of Parquet files. See :func:`raftlog.write_parquet`."""
