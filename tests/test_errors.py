@@ -14,7 +14,9 @@ import pytest
 
 import raftlog
 from raftlog import errors
-from raftlog.errors import RaftlogError, from_wire, to_wire
+from raftlog.errors import RaftlogError
+from raftlog.util import wire_errors
+from raftlog.util.wire_errors import from_wire, to_wire
 
 
 def error_classes() -> list[type[RaftlogError]]:
@@ -25,7 +27,7 @@ def error_classes() -> list[type[RaftlogError]]:
     # depend on which other test files were collected before this one.
     for module in walk_packages(raftlog.__path__, "raftlog."):
         import_module(module.name)
-    by_name = sorted(errors._all_subclasses().items())
+    by_name = sorted(wire_errors._all_subclasses().items())
     return [cls for _, cls in by_name if cls.__module__.startswith("raftlog.")]
 
 

@@ -194,7 +194,7 @@ def _with_credentials(bootstrap: Bootstrap, credentials: Credentials) -> Bootstr
 
         certificate = Authority(bootstrap.secret).certificate
         credentials = msgspec.structs.replace(credentials, authority=certificate, server_name=CLUSTER_NAME)
-    return msgspec.structs.replace(bootstrap, secret=b"", credentials=credentials)
+    return msgspec.structs.replace(bootstrap, secret=b"", _credentials=credentials)
 
 
 def _bootstrap_for_servers(
@@ -205,7 +205,7 @@ def _bootstrap_for_servers(
     if transport not in (None, "streams"):
         raise ConfigError(f"transport={transport!r} needs Ray and cannot be combined with servers=")
     name = name or ",".join(f"{host}:{port}" for host, port in addresses)
-    return Bootstrap(name, cluster_id="", secret=b"", addresses=addresses, credentials=credentials)
+    return Bootstrap(name, cluster_id="", secret=b"", addresses=addresses, _credentials=credentials)
 
 
 def warn_of_unused_name(name: str | None, environment: Environment) -> None:

@@ -106,7 +106,7 @@ def changed_options(running: StartOptions, changes: StartOptions) -> StartOption
 
     from raftlog.config import BrokerConfig
 
-    settings = BrokerConfig.given_in(changes.config)
+    settings = BrokerConfig._given_in(changes.config)
     given = {name: getattr(changes, name) for name in changes.explicit}
     return msgspec.structs.replace(running, config=dict(running.config or {}) | settings, **given)
 

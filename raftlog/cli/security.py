@@ -131,7 +131,7 @@ def ca(
     from raftlog.security.authority import Authority
 
     with connected(ctx, cluster) as log:
-        if log.bootstrap.credentials is not None:
+        if log.bootstrap._credentials is not None:
             raise ConfigError(
                 "the certificate authority is available only inside the Ray cluster: run "
                 f"{suggest('raftlog ca')} there"

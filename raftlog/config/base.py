@@ -102,7 +102,7 @@ class Settings(BaseModel):
         return cls(**{str(name): value for name, value in obj.items()})
 
     @classmethod
-    def given_in(cls, obj: Any) -> dict[str, Any]:
+    def _given_in(cls, obj: Any) -> dict[str, Any]:
         """Return the settings that a mapping or an instance sets, under raftlog's names for them.
 
         The values are not checked, so that settings from several sources can be merged first.
@@ -112,7 +112,7 @@ class Settings(BaseModel):
         return cls.model_validate(obj).model_dump(exclude_unset=True)
 
     @classmethod
-    def names_of(cls, given: Iterable[str]) -> set[str]:
+    def _names_of(cls, given: Iterable[str]) -> set[str]:
         """Return the field names of the given settings, which may be spelled as in Python or as in Kafka.
 
         Raises:
@@ -121,7 +121,7 @@ class Settings(BaseModel):
         return set(cls._by_field_name(dict.fromkeys(given)))
 
     @classmethod
-    def unit_of(cls, name: str) -> units.Unit | None:
+    def _unit_of(cls, name: str) -> units.Unit | None:
         """Return the unit of a setting, or None if the setting is neither a duration nor a size."""
         return "s" if name in cls.in_seconds else units.unit_of(name)
 
@@ -130,7 +130,7 @@ class Settings(BaseModel):
         """Convert a value such as "7d" to a number in the setting's unit. Other values are returned
         unchanged.
         """
-        unit = cls.unit_of(name)
+        unit = cls._unit_of(name)
         return value if unit is None else units.number_in(unit, value, name)
 
     @classmethod
@@ -215,7 +215,7 @@ def _format_validation_error(cls: type[Settings], error: ValidationError) -> str
         # infinite.
         context = detail.get("ctx", {})
         limit = context.get("ge", context.get("le", 0))
-        if (unit := cls.unit_of(name)) is not None and 0 < limit < 2**53:
+        if (unit := cls._unit_of(name)) is not None and 0 < limit < 2**53:
             message += f" ({units.format_quantity(unit, limit)})"
         problems.append(f"{name}={value}: {message[:1].lower()}{message[1:]}")
     return f"{cls.__name__}: " + "; ".join(problems)

@@ -43,7 +43,7 @@ def piped(line: str, command: str) -> str:
 
 
 def _variables(bootstrap: Bootstrap) -> list[tuple[str, str]]:
-    credentials = bootstrap.credentials
+    credentials = bootstrap._credentials
     user = [("RAFTLOG_USER", credentials.user)] if credentials is not None and credentials.user else []
     # The brokers were discovered through Ray, so commands need no broker addresses.
     if credentials is None or credentials.server_name:

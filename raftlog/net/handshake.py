@@ -38,16 +38,10 @@ from typing import Final
 
 import msgspec
 
-from raftlog.errors import (
-    AuthenticationFailed,
-    IncompatibleVersion,
-    ProtocolError,
-    RaftlogError,
-    from_wire,
-    to_wire,
-)
+from raftlog.errors import AuthenticationFailed, IncompatibleVersion, ProtocolError, RaftlogError
 from raftlog.net.frames import UNDECODABLE, Buffer, Kind, encode_head
 from raftlog.net.rpc import RPC_VERSION_MAX, RPC_VERSION_MIN, Struct, WireError
+from raftlog.util.wire_errors import from_wire, to_wire
 from raftlog.version import software_version
 
 HANDSHAKE_VERSION: Final = 1

@@ -65,7 +65,7 @@ POINT_IF_POSSIBLE: Final = PointWanted()
 
 
 class WireError(Struct, frozen=True):
-    """An error inside a response (see ``raftlog.errors.from_wire``)."""
+    """An error inside a response (see ``raftlog.util.wire_errors.from_wire``)."""
 
     name: str
     message: str

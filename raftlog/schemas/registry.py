@@ -91,7 +91,7 @@ class Registry:
 
             return message_in(value, self.message)
 
-        schema = self.connection().named([key], self.subject or "")[key]
+        schema = self._connection().named([key], self.subject or "")[key]
         # A string is the reason why the schema is unavailable.
         if isinstance(schema, str):
             raise UnknownSchema(schema)
@@ -105,13 +105,13 @@ class Registry:
 
         return value_in(value[ID_BYTES:], schema)
 
-    def connection(self) -> Connection:
+    def _connection(self) -> Connection:
         """Return this process's cached connection to the registry."""
-        return _connection(os.getpid(), self.url, tuple(sorted(dict(self.settings).items())))
+        return _cached_connection(os.getpid(), self.url, tuple(sorted(dict(self.settings).items())))
 
 
 @lru_cache(maxsize=16)
-def _connection(process: int, url: str, settings: tuple[tuple[str, Any], ...]) -> Connection:
+def _cached_connection(process: int, url: str, settings: tuple[tuple[str, Any], ...]) -> Connection:
     # ``process`` is only part of the cache key, so that a forked process does not share its parent's
     # connection.
     return Connection(url, dict(settings))

@@ -73,7 +73,7 @@ class HasConnection(Protocol):
     Decoders store the ``Registry`` object instead of its connection, because a connection cannot be pickled.
     """
 
-    def connection(self) -> Connection: ...
+    def _connection(self) -> Connection: ...
 
 
 class Connection:

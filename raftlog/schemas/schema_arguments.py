@@ -111,7 +111,7 @@ def _invalid_schema_error(given: Any, of_keys: bool) -> ConfigError:
 def _latest_registered_schema(registry: Registry, topic: str, of_keys: bool) -> ValueSchema:
     """Return the registry's latest schema for the values or the keys of a topic."""
     subject = registry.subject or f"{topic}-{'key' if of_keys else 'value'}"
-    latest = registry.connection().latest(subject)
+    latest = registry._connection().latest(subject)
     schema = _schema_for(latest, registry, subject, of_keys)
     if latest.encryption_rules:
         schema.write_error = (

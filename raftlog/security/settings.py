@@ -146,7 +146,7 @@ def changed_settings(before: Mapping[str, Any], changes: Mapping[str, Any]) -> d
     Raises:
         ConfigError: a setting is unknown, or its value is invalid.
     """
-    named = SecurityConfig.names_of(changes)
+    named = SecurityConfig._names_of(changes)
     kept = {name: value for name, value in before.items() if name not in named}
     given = {name: value for name, value in changes.items() if value is not None}
     # Validate the changes alone first, which translates Kafka's names to those that ``kept`` uses.

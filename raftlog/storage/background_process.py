@@ -21,9 +21,10 @@ from typing import Any, Final, TypeAlias
 
 import msgspec
 
-from raftlog.errors import RaftlogError, from_wire, to_wire
+from raftlog.errors import RaftlogError
 from raftlog.storage.disk import Disk
 from raftlog.util.shielding import shield
+from raftlog.util.wire_errors import from_wire, to_wire
 
 _LENGTH_BYTES: Final = 8
 _LOWEST_PRIORITY: Final = 19

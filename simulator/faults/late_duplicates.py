@@ -26,7 +26,7 @@ from raftlog.broker.coordinators.transaction_enlistments import TransactionEnlis
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.replica import Replica
 from raftlog.broker.requests.produce import split_batches
-from raftlog.errors import RaftlogError, from_wire
+from raftlog.errors import RaftlogError
 from raftlog.net.connection import Answered, RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.rpc_groups import (
@@ -46,6 +46,7 @@ from raftlog.net.rpc_transactions import (
 )
 from raftlog.record.control import Marker
 from raftlog.record.frame import Buffer
+from raftlog.util.wire_errors import from_wire
 from simulator.environment.sim_cluster import PORT, SimCluster, broker_name
 
 NODE: Final = "echo"

@@ -90,7 +90,7 @@ PROCESSING: Final = (
         "a commit of state takes the member's identity after sending",
         "stateful_stage.source",
         "stage(self._commit.member,",
-        "stage(self._owned._consumer.member,",
+        "stage(self._owned._consumer._member,",
         only_stalls_at="sending",
         stalls=0.3,
         workers=1,

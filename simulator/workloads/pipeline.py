@@ -380,9 +380,9 @@ class Pipeline:
         name = self._new_name(name)
         entry = self.history.transactions[name] = TransactionEntry(name, GROUP)
         entry.polled = [(_place(each), each.offset, bytes(each.value)) for each in records]
-        positions = consumer.positions_for_commit()
+        positions = consumer._positions_for_commit()
         entry.offsets = {_place(where): offset for where, (offset, _) in positions.items()}
-        first, member = consumer.member, consumer.member
+        first, member = consumer._member, consumer._member
         if rng.random() < 0.5:
             first, member = StaleMember.of(first), StaleMember.of(member)
         transaction = producer.transaction()

@@ -71,7 +71,7 @@ def test_the_password_is_never_shown(cluster: LocalCluster, caplog: pytest.LogCa
     with pytest.raises(AuthenticationFailed) as refused:
         raftlog.connect(servers=cluster.servers, user="ann", password="wrong 1")
     with raftlog.connect(servers=cluster.servers, user="ann", password=PASSWORD) as log:
-        shown = f"{log!r} {log.bootstrap!r} {log.bootstrap.credentials!r} {refused.value!r} {caplog.text}"
+        shown = f"{log!r} {log.bootstrap!r} {log.bootstrap._credentials!r} {refused.value!r} {caplog.text}"
     assert "wrong user or password" in shown
     assert "wrong 1" not in shown
     assert PASSWORD not in shown
@@ -164,8 +164,8 @@ def test_program_in_the_ray_cluster_can_log_in_as_a_user(
     with raftlog.connect("local", user="ann", password=PASSWORD) as log:
         assert log.describe_security().me.principal == "User:ann"
         assert log.bootstrap.secret == b""
-        assert log.bootstrap.credentials is not None
-        assert log.bootstrap.credentials.authority == Authority(known.secret).certificate
+        assert log.bootstrap._credentials is not None
+        assert log.bootstrap._credentials.authority == Authority(known.secret).certificate
         assert log.topics() == cluster.log.topics()
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftlog.errors import LeadershipLost, RaftlogError, UnknownTopic, from_wire
+from raftlog.errors import LeadershipLost, RaftlogError, UnknownTopic
 from raftlog.net.rpc import Request, WireError
 from raftlog.net.rpc_cluster import AlterTopicRequest, DrainRequest
 from raftlog.net.rpc_groups import DeleteGroupRequest
@@ -26,6 +26,7 @@ from raftlog.net.rpc_transactions import (
     ProducerIdentity,
     WriteMarkersRequest,
 )
+from raftlog.util.wire_errors import from_wire
 from tests.broker.broker_kit import TOPIC, batch, create_request, outcome
 from tests.broker.coordinators.coordination_kit import GROUP, CoordinatedWorld
 

@@ -7,12 +7,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, TypeAlias
 
-from raftlog.errors import PermissionDenied, RaftlogError, from_wire
+from raftlog.errors import PermissionDenied, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc import Request, Struct, WireError
 from raftlog.security.acls import ANY_HOST, CLUSTER_NAME, Acl, Operation, Pattern, Permission, Resource
 from raftlog.security.users import Client
 from raftlog.state.metadata_commands import ChangeAcls
+from raftlog.util.wire_errors import from_wire
 from simulator.environment.sim_cluster import SimCluster, broker_name
 from tests.broker.broker_kit import RAW, World
 

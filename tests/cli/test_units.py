@@ -64,7 +64,7 @@ def test_every_option_that_is_a_time_takes_units():
 def test_every_setting_that_is_a_time_or_a_size_takes_units(model):
     for name, field in model.model_fields.items():
         if is_number(field.annotation) and name not in COUNTS:
-            unit = model.unit_of(name)
+            unit = model._unit_of(name)
             assert unit is not None, f"{name} has no unit: add it to the model's in_seconds, or to COUNTS"
             number = field.default or 3600
             assert getattr(model(**{name: units.format_quantity(unit, number)}), name) == number

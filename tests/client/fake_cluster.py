@@ -28,7 +28,6 @@ from raftlog.errors import (
     RaftlogError,
     TopicExists,
     UnknownReplica,
-    to_wire,
 )
 from raftlog.net import rpc, rpc_metadata, rpc_records, rpc_status
 from raftlog.net.handshake import LocalIdentity
@@ -36,6 +35,7 @@ from raftlog.net.network import Runtime
 from raftlog.net.server import Reply, RpcServer, ServerConnection
 from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind
+from raftlog.util.wire_errors import to_wire
 from simulator.environment.loop import SimLoop
 from simulator.environment.network import SimNetwork
 from tests.client.fake_partition import FakePartition

@@ -619,7 +619,7 @@ def test_only_blocking_methods_are_coroutines_in_the_asyncio_api() -> None:
         "state",
         "queue",
     }
-    plain |= {"process", "member", "positions_for_commit", "transport", "run", "finished"}
+    plain |= {"process", "transport", "run", "finished"}
     plain |= {"stop", "is_stopped", "stale"}
     for cls in (aio.Log, aio.Producer, aio.Transaction, aio.Consumer, aio.Queue, aio.Run):
         for name in surface(cls):

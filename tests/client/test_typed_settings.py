@@ -90,7 +90,7 @@ def source() -> str:
         lines += ['    """', ""]
         for field_name, field in fields.items():
             kind = wider.get(field_name) or type_of(field.annotation)
-            if (unit := model.unit_of(field_name)) is not None:
+            if (unit := model._unit_of(field_name)) is not None:
                 kind = re.sub("int|float", "Size" if unit == "bytes" else "Span", kind)
             if field_name in model.matter_if_given:
                 kind = re.sub(r"( \| None)?$", r" | EllipsisType\1", kind, count=1)

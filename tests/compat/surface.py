@@ -44,8 +44,6 @@ module.
 """
 OPAQUE = ("Bootstrap", "Connection", "MemberIdentity")
 """Classes that programs only pass along, so their members are not recorded."""
-INTERNAL = {"Join": ("next_input", "was_missed")}
-"""Members without an underscore that only raftlog calls, and that no release has promised to keep."""
 UNNAMED = {"Console": "raftlog.console.server", "TaskQueueConfig": "raftlog.serve.settings"}
 """Classes that no annotation refers to: the result of ``raftlog.console()``, and the settings in Serve's
 ``adapter_config``.
@@ -179,7 +177,6 @@ def members_of(cls: type) -> list[str]:
                 for node in nodes
                 if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
             }
-    found -= set(INTERNAL.get(cls.__name__, ()))
     return sorted(name for name in found if name[0] != "_" or PROTOCOLS.match(name))
 
 

@@ -353,7 +353,7 @@ def test_every_action_has_a_test_case() -> None:
     ],
 )
 def test_commands_name_the_cluster_and_the_user(name, credentials, variables) -> None:
-    bootstrap = Bootstrap(name, "", b"secret", (("a", 1), ("::1", 2)), credentials=credentials)
+    bootstrap = Bootstrap(name, "", b"secret", (("a", 1), ("::1", 2)), _credentials=credentials)
     assert CommandBuilder(bootstrap).command("raftlog status") == f"{variables}raftlog status"
 
 

@@ -163,8 +163,8 @@ def test_only_a_client_with_ray_and_without_a_login_gets_a_reader(cluster, monke
     else:
         monkeypatch.setattr(process_client, "is_attached", lambda: True)
     assert reader_for(through_ray) is not None
-    assert reader_for(replace(through_ray, credentials=Credentials("ann", "x"))) is None
-    assert reader_for(replace(through_ray, credentials=Credentials(token="t"))) is None
+    assert reader_for(replace(through_ray, _credentials=Credentials("ann", "x"))) is None
+    assert reader_for(replace(through_ray, _credentials=Credentials(token="t"))) is None
     assert reader_for(cluster.bootstrap) is None, "a LocalCluster does not run on this process's Ray"
 
 

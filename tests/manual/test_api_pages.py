@@ -28,8 +28,7 @@ def test_each_class_that_a_listed_function_returns_or_a_field_holds_is_listed():
     for name in listed:
         shown = [definition(name)]
         if shown[0].is_class:
-            hidden = re.findall(r"\w+", api.OPTIONS.get(name, ""))
-            shown += [m for n, m in shown[0].all_members.items() if n[0] != "_" and n not in hidden]
+            shown += [m for n, m in shown[0].all_members.items() if n[0] != "_"]
         for each in shown:
             annotation = getattr(each, "annotation", None) if not each.is_class else None
             parts = annotation.iterate() if isinstance(annotation, griffe.Expr) else ()

@@ -14,7 +14,7 @@ from tools.reference.settings import EFFECTIVE_STORED_SETTINGS, MODELS, as_text,
 def test_kafkas_names_are_understood(marker: str) -> None:
     model = MODELS[marker]
     for name in KAFKA_DEFAULTS[marker]:
-        assert model.names_of([kafka_name_of(model, name)]) == {name}
+        assert model._names_of([kafka_name_of(model, name)]) == {name}
     assert set(model.kafka_names.values()) <= set(KAFKA_DEFAULTS[marker]), (
         "a supported Kafka name is missing from the settings reference"
     )
@@ -24,7 +24,7 @@ def test_kafkas_names_that_only_explain_are_no_names_here() -> None:
     for ours, (theirs, _) in SIMILAR_KAFKA_SETTINGS.items():
         assert ours in BrokerConfig.model_fields
         with pytest.raises(ConfigError):
-            BrokerConfig.names_of([theirs])
+            BrokerConfig._names_of([theirs])
 
 
 def test_what_is_missing_is_not_there_under_the_same_name() -> None:
@@ -34,7 +34,7 @@ def test_what_is_missing_is_not_there_under_the_same_name() -> None:
 
 
 def test_stored_settings_are_taken_under_the_names_that_are_shown() -> None:
-    assert TopicConfig.names_of([name.replace(".", "_") for name in EFFECTIVE_STORED_SETTINGS]) == set(
+    assert TopicConfig._names_of([name.replace(".", "_") for name in EFFECTIVE_STORED_SETTINGS]) == set(
         EFFECTIVE_STORED_SETTINGS
     )
 

@@ -71,7 +71,7 @@ class Fixture:
 
     def __init__(self, name: str) -> None:
         self.registry = Registry(f"mock://{name}")
-        self.client = self.registry.connection()._client
+        self.client = self.registry._connection()._client
 
     def register(self, schema: Any, references: Any = (), subject: str = "t-value") -> int:
         return self.client.register_schema(subject, Schema(json.dumps(schema), "AVRO", list(references)))

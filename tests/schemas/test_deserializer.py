@@ -17,7 +17,7 @@ PARCEL = '{"type": "record", "name": "Parcel", "fields": [{"name": "kg", "type":
 
 
 def written(make, value):
-    return make(Registry(URL).connection()._client)(value, SerializationContext("parcels", "value"))
+    return make(Registry(URL)._connection()._client)(value, SerializationContext("parcels", "value"))
 
 
 @pytest.mark.parametrize(

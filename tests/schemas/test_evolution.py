@@ -30,7 +30,7 @@ def registry():
 
 def register(registry, schema, kind="AVRO", subject="t-value", references=()):
     """Register a schema, and return the prefix of values that use it: a zero byte and the schema id."""
-    number = registry.connection()._client.register_schema(
+    number = registry._connection()._client.register_schema(
         subject, Schema(json.dumps(schema), kind, list(references))
     )
     return b"\0" + number.to_bytes(4, "big")

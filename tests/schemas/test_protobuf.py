@@ -71,7 +71,7 @@ def test_bad_value_affects_only_its_own_row() -> None:
 
 def test_columns_round_trip() -> None:
     registry = Registry("mock://protobuf", message=Order)
-    client = registry.connection()._client
+    client = registry._connection()._client
     number = client.register_schema("t-value", Schema("syntax = ...", "PROTOBUF"))
     schema = schema_of(registry, "t")
     columns = pa.array([ROW, EMPTY], schema.kind)

@@ -121,7 +121,7 @@ def test_value_with_a_forbidden_schema_affects_only_its_own_row(port: int) -> No
 
 
 def test_the_latest_schema_is_asked_for_each_time(port: int) -> None:
-    connection = Registry(f"http://ada:s3cret@127.0.0.1:{port}").connection()
+    connection = Registry(f"http://ada:s3cret@127.0.0.1:{port}")._connection()
     assert [connection.latest("growing").id for _ in range(3)] == [1, 2, 3]
 
 
@@ -135,6 +135,6 @@ def test_only_the_registrys_own_404_means_that_a_schema_is_missing(port: int) ->
 
 
 def test_ids_are_looked_up_in_the_context_of_their_subject(port: int) -> None:
-    connection = Registry(f"http://ada:s3cret@127.0.0.1:{port}").connection()
+    connection = Registry(f"http://ada:s3cret@127.0.0.1:{port}")._connection()
     found = [connection.named([5], subject)[5].text for subject in ("t-value", ":.eu:t-value", "t-value")]
     assert found == ['"string"', '"long"', '"string"']

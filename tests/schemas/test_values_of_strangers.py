@@ -113,7 +113,7 @@ def test_unknown_ids_cost_few_requests_and_hide_no_version(subject, monkeypatch)
     old = record(user="string", amount="int")
     first, latest = subject.register(old), subject.register(PAYMENT)
     foreign = subject.register(PAYMENT | {"doc": "another"}, subject="other")
-    schema, connection, now = subject.of_topic(), subject.registry.connection(), [0.0]
+    schema, connection, now = subject.of_topic(), subject.registry._connection(), [0.0]
     asked, get_schema = [], subject.client.get_schema
     monkeypatch.setattr(connection, "_clock", lambda: now[0])
     monkeypatch.setattr(

@@ -15,7 +15,7 @@ from tests.client.transaction_kit import OTHER, TOPIC, TransactionWorld
 def log_in(world: TransactionWorld, password: str) -> aio.Log:
     cluster = world.cluster
     bootstrap = msgspec.structs.replace(
-        cluster.bootstrap, secret=b"", credentials=Credentials("ann", password)
+        cluster.bootstrap, secret=b"", _credentials=Credentials("ann", password)
     )
     return aio.Log(bootstrap, lambda _: ClusterClient(cluster.runtime("app", "app"), bootstrap, password))
 

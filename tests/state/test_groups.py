@@ -19,7 +19,6 @@ from raftlog.errors import (
     StaleCoordinator,
     UnknownGroup,
     UnstableOffsets,
-    to_wire,
 )
 from raftlog.raft.types import Entry
 from raftlog.record.frame import FrameKind
@@ -48,6 +47,7 @@ from raftlog.state.groups import (
     assignment_from_keys,
     keys_of,
 )
+from raftlog.util.wire_errors import to_wire
 
 T, U = b"t" * 16, b"u" * 16
 PRODUCER = 7

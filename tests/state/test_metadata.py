@@ -25,8 +25,6 @@ from raftlog.errors import (
     UnknownReplica,
     UnknownTopic,
     UnknownUser,
-    from_wire,
-    to_wire,
 )
 from raftlog.model.consents import KnownLoss
 from raftlog.model.restores import Restore
@@ -73,6 +71,7 @@ from raftlog.state.metadata_commands import (
     TakeControl,
 )
 from raftlog.state.restored import restored_metadata
+from raftlog.util.wire_errors import from_wire, to_wire
 from tests.random_inputs import examples
 
 ID_A, ID_B = b"a" * 16, b"b" * 16

@@ -43,12 +43,8 @@ RETURNED: Final = (
 )
 """The classes that are not exported, but whose objects functions return."""
 OPTIONS: Final = {
-    "raftlog.BatchDelivery": '{filters: ["!^_", "!^(stand_for|when_sent)$"]}',
-    "raftlog.Consumer": '{filters: ["!^_", "!^(member|positions_for_commit)$"]}',
-    "raftlog.client.cluster.connections.Bootstrap": '{filters: ["!^_", "!^credentials$"]}',
     "raftlog.console.server.Console": "{merge_init_into_class: false}",
     "raftlog.console.start": "{heading: raftlog.console, toc_label: raftlog.console}",
-    "raftlog.schemas.Registry": '{filters: ["!^_", "!^connection$"]}',
 }
 """The options of mkdocstrings for single names."""
 

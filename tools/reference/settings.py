@@ -180,7 +180,7 @@ def _entries(place: str) -> Iterator[str]:
         if name in TEST_HOOKS:
             continue
         default = as_text(
-            model.unit_of(name), None if field.is_required() or field.default_factory else field.default
+            model._unit_of(name), None if field.is_required() or field.default_factory else field.default
         )
         if name in KAFKA_DEFAULTS[place]:
             theirs, other = kafka_name_of(model, name), KAFKA_DEFAULTS[place][name]

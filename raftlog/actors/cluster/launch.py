@@ -190,7 +190,7 @@ def cluster_spec(options: StartOptions, attach: Callable[[], None] | None = None
         The arguments, and the data directory that a start without ``data_dir`` would use.
     """
     kafka_port = {} if options.kafka_port is None else {"kafka_port": options.kafka_port}
-    given_config: dict[str, Any] = BrokerConfig.given_in(options.config) | kafka_port
+    given_config: dict[str, Any] = BrokerConfig._given_in(options.config) | kafka_port
     settings = BrokerConfig(**given_config).model_dump(exclude_unset=True)
     if settings.get("kafka_port") is not None:
         check_installed()

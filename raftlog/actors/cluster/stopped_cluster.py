@@ -45,7 +45,7 @@ def last_start_options(name: str) -> StartOptions:
         # Pass the data directory that the cluster used last. ``raftlog.start`` would not choose that
         # directory by itself if an interrupted restore has left it empty.
         options = replace(options, data_dir=place.data_dir)
-    return replace(options, config=config | BrokerConfig.given_in(options.config))
+    return replace(options, config=config | BrokerConfig._given_in(options.config))
 
 
 def _newest_records(name: str, data_dir: str | None) -> tuple[KnownDataDir | None, StartRecord | None]:

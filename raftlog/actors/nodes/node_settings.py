@@ -27,7 +27,7 @@ def settings_on_node(of_cluster: dict[str, object], environment: Environment) ->
         return of_cluster
     try:
         given = msgspec.json.decode(environment.broker_config, type=dict[str, object])
-        own = BrokerConfig(**BrokerConfig.given_in(given)).model_dump(exclude_unset=True)
+        own = BrokerConfig(**BrokerConfig._given_in(given)).model_dump(exclude_unset=True)
     except (msgspec.DecodeError, ConfigError) as error:
         raise ConfigError(
             f"RAFTLOG_BROKER_CONFIG must be a JSON object of broker settings: {error}"
@@ -48,7 +48,7 @@ def check_cluster_options(path: Path) -> None:
     from raftlog.client.cluster.start_options import StartOptions
     from raftlog.kafka import check_installed
 
-    config = BrokerConfig(**BrokerConfig.given_in(with_options_file(StartOptions(options_file=path)).config))
+    config = BrokerConfig(**BrokerConfig._given_in(with_options_file(StartOptions(options_file=path)).config))
     if config.kafka_port is not None:
         check_installed()
 

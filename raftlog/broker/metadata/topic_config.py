@@ -48,7 +48,7 @@ def changed_config(topic: Topic, changes: Mapping[str, Any], replace: bool = Fal
         for name, value in explicit_config(before).items()
         if not replace or name in _IMMUTABLE_SETTINGS
     }
-    changed_names = TopicConfig.names_of(changes)
+    changed_names = TopicConfig._names_of(changes)
     unchanged = {name: value for name, value in retained.items() if name not in changed_names}
     changed = explicit_config(TopicConfig.model_validate(new_values))
     after = TopicConfig.model_validate(unchanged | changed)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from raftlog.errors import Busy, DamagedData, RaftlogError, StorageFailed, to_wire
+from raftlog.errors import Busy, DamagedData, RaftlogError, StorageFailed
 from raftlog.net.rpc import WireError
+from raftlog.util.wire_errors import to_wire
 
 
 def wire_error(error: RaftlogError) -> WireError:

@@ -143,7 +143,7 @@ class AdminRequests:
         topic = staged.topics.get(request.name)
         # The setting may be spelled as in Python or as in Kafka. ``names_of`` gives the Python spelling.
         sets_unclean_election = any(
-            value is not None and _UNCLEAN_LEADER_ELECTION in TopicConfig.names_of([name])
+            value is not None and _UNCLEAN_LEADER_ELECTION in TopicConfig._names_of([name])
             for name, value in request.config.items()
         )
         if topic is None or not sets_unclean_election:

@@ -57,7 +57,7 @@ def reader_for(bootstrap: Bootstrap) -> DeploymentReader | None:
     This function does not contact Ray.
     """
     # Only a cluster that was found through Ray has a transport.
-    if bootstrap.credentials is not None or bootstrap.transport is None:
+    if bootstrap._credentials is not None or bootstrap.transport is None:
         return None
     attach = process_client.attach  # a command that has connected to cached addresses attaches on demand
     if attach is None and not process_client.is_attached():

@@ -172,7 +172,7 @@ class SecurityMethods(ClusterMethods):
 
         given = {name: value for name, value in settings.items() if value is not None}
         # Every named setting starts as None, which resets it. Those with a value are then overwritten.
-        changes: dict[str, Any] = dict.fromkeys(SecurityConfig.names_of(map(str, settings)))
+        changes: dict[str, Any] = dict.fromkeys(SecurityConfig._names_of(map(str, settings)))
         changes |= SecurityConfig.model_validate(given).model_dump(exclude_unset=True)
 
         answer = await _call_metadata_leader(self._cluster, AlterSecurityRequest(changes), timeout)

@@ -707,7 +707,7 @@ def setting_changes(config: Mapping[str, Any]) -> dict[str, Any]:
     from raftlog.config import TopicConfig
 
     given = {name: value for name, value in config.items() if value is not None}
-    changes: dict[str, Any] = dict.fromkeys(TopicConfig.names_of(map(str, config)))
+    changes: dict[str, Any] = dict.fromkeys(TopicConfig._names_of(map(str, config)))
     return changes | TopicConfig.model_validate(given).model_dump(exclude_unset=True)
 
 

@@ -41,7 +41,6 @@ from raftlog.errors import (
     UnknownPartition,
     UnknownReplica,
     UnknownTopic,
-    from_wire,
 )
 from raftlog.net.connection import RpcConnection
 from raftlog.net.network import Runtime
@@ -50,6 +49,7 @@ from raftlog.net.rpc_metadata import MetadataRequest, MetadataResponse, Partitio
 from raftlog.record.frame import Buffer
 from raftlog.util.commands import for_cluster
 from raftlog.util.names import validate_topic_name
+from raftlog.util.wire_errors import from_wire
 
 __all__ = ["Bootstrap", "ClusterClient"]
 

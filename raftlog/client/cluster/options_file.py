@@ -131,7 +131,7 @@ def _broker_settings(config: object) -> dict[str, Any]:
     """Return the broker settings that were given, under raftlog's names for them."""
     from raftlog.config import BrokerConfig
 
-    return BrokerConfig.given_in(config)
+    return BrokerConfig._given_in(config)
 
 
 def configured_data_dir(cluster: str = "default") -> str | None:

@@ -268,7 +268,7 @@ def _find_again(bootstrap: Bootstrap, attach_late: Callable[[], None] | None = N
     """
     # Ray is not used if the user has passed the brokers' addresses as ``servers``.
     if bootstrap.servers or (attach_late is None and not is_attached()):
-        if bootstrap.with_remembered_secret().lacks_secret:
+        if bootstrap._with_remembered_secret()._lacks_secret:
             raise ConfigError(
                 f"a pickled Log does not contain the secret of cluster {bootstrap.name!r}, and this process "
                 "is not connected to Ray, which has it",
@@ -285,7 +285,7 @@ def _find_again(bootstrap: Bootstrap, attach_late: Callable[[], None] | None = N
         return bootstrap
     if current.cluster_id != bootstrap.cluster_id:
         return bootstrap
-    if bootstrap.credentials is not None:
+    if bootstrap._credentials is not None:
         # Keep the user's credentials, and take only the addresses.
         return msgspec.structs.replace(bootstrap, addresses=current.addresses)
     # The transport is this client's own choice, so keep it, and take everything else from Ray.
@@ -294,10 +294,10 @@ def _find_again(bootstrap: Bootstrap, attach_late: Callable[[], None] | None = N
 
 def _reduce_with_secret(bootstrap: Bootstrap) -> tuple[type[Bootstrap], tuple[Any, ...]]:
     """Pickle a bootstrap for ``multiprocessing``, whose pickles go only to related processes without Ray."""
-    complete = bootstrap.with_remembered_secret()
-    if complete.lacks_secret:
+    complete = bootstrap._with_remembered_secret()
+    if complete._lacks_secret:
         complete = _find_again(complete)
-        complete.remember_secret()
+        complete._remember_secret()
     return Bootstrap, msgspec.structs.astuple(complete)
 
 

@@ -290,14 +290,12 @@ class Consumer(Handle, Generic[ValueT]):
         return None if committed is None else committed.metadata
 
     @property
-    def member(self) -> MemberIdentity:
-        """The consumer's current identity in its group. See :attr:`raftlog.Consumer.member`."""
+    def _member(self) -> MemberIdentity:
+        """The consumer's current identity in its group."""
         return self._core.in_group.member.identity
 
-    def positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
-        """Return the positions for a transaction to commit. See
-        :meth:`raftlog.Consumer.positions_for_commit`.
-        """
+    def _positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
+        """Return the positions for a transaction to commit."""
         self._check_open()
         restore_after_interrupt(self._assignment, is_reentrant=self._use.user is asyncio.current_task())
         return self._core.in_group.positions()

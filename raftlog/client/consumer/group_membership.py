@@ -868,10 +868,10 @@ def positions_of(consumer: Any) -> OwnedPositions:
         ConfigError: The argument is not a consumer, or the consumer has no group.
         StaleMember: Some of its partitions moved to another member.
     """
-    if not hasattr(consumer, "positions_for_commit"):
+    if not hasattr(consumer, "_positions_for_commit"):
         raise ConfigError(f"send_offsets expects the consumer whose positions it commits, got {consumer!r}")
     # The identity comes first, so that it also covers a partition that is lost while the positions are read.
-    return OwnedPositions(consumer.member, consumer.positions_for_commit())
+    return OwnedPositions(consumer._member, consumer._positions_for_commit())
 
 
 def _never_retry(error: BaseException) -> bool:

@@ -442,12 +442,12 @@ class Consumer(Handle, Generic[ValueT]):
         return None if committed is None else committed.metadata
 
     @property
-    def member(self) -> MemberIdentity:
+    def _member(self) -> MemberIdentity:
         """The consumer's current identity in its group. Raises ConfigError if it has no group."""
         return self._core.in_group.member.identity
 
     @exclusive(while_taking=True)
-    def positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
+    def _positions_for_commit(self) -> dict[TopicPartition, tuple[int, int]]:
         """Return what :meth:`Transaction.send_offsets` commits: for each partition, the position and the
         leader epoch of the preceding record.
 

@@ -203,11 +203,11 @@ class _Batches:
         except Exception:
             # The delivery has so far stood for a placeholder. Let it cover the batches that were buffered
             # too, so that it reports them as well as the error.
-            self.delivery.stand_for([*self._buffered(), placeholder], placeholder)
+            self.delivery._stand_for([*self._buffered(), placeholder], placeholder)
             raise
 
         complete = partial(core.complete_deferred, placeholder, None)
-        self.delivery.when_sent(self._buffered(), placeholder, complete)
+        self.delivery._when_sent(self._buffered(), placeholder, complete)
 
     def _buffered(self) -> list[ProducerBatch]:
         return [batch for chunk in self._chunks for batch in chunk.buffered]

@@ -69,7 +69,7 @@ def once_config(once_id: object, settings: Mapping[str, Any]) -> ProducerConfig:
             f"the id of log.once must have 1 to {ONCE_ID_LENGTH_MAX} characters, got {len(name)}"
         )
 
-    explicit_settings = ProducerConfig.given_in(settings)
+    explicit_settings = ProducerConfig._given_in(settings)
     if explicit_settings.get("transactional_id") is not None:
         raise ConfigError("log.once takes no transactional_id, because its first argument is the id")
     return ProducerConfig.model_validate({**explicit_settings, "transactional_id": ONCE_PREFIX + name})

@@ -171,7 +171,7 @@ class AlterTopic(_TopicForm, frozen=True):
     def _configs(self, described: TopicDescription) -> tuple[TopicConfig, TopicConfig]:
         """Return the topic's current config, and the config that it would have after this action."""
         own = {name: value for name, value in described.config.items() if name in TopicConfig.model_fields}
-        changed = TopicConfig.names_of(self.settings)
+        changed = TopicConfig._names_of(self.settings)
         kept = {name: value for name, value in own.items() if name not in changed}
         new = TopicConfig.model_validate(self.explicit_settings).model_dump(exclude_unset=True)
         return TopicConfig.model_validate(own), TopicConfig.model_validate(kept | new)

@@ -7,7 +7,7 @@ one record. The slot of such an entry, and of a version in a table, begins with 
 
 from __future__ import annotations
 
-from abc import abstractmethod
+from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from raftlog.errors import ConfigError
-from raftlog.model.stateful import NEVER
+from raftlog.model.stateful import NEVER, KeyState
 from raftlog.processing.calling.caller import check_signature, is_async
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope, entry_too_large
 from raftlog.processing.engine.step import Step
@@ -79,8 +79,16 @@ def _record_in(part: PartitionState, key: bytes, slot: bytes) -> Record:
     return Record(topic, partition, body.offset, _time_of(slot), key, body.value, body.headers)
 
 
-class Join(Operator):
+class Join(ABC):
     """A function for ``log.process`` that joins two source topics. It requires ``event_time``."""
+
+    @abstractmethod
+    def __call__(self, record: Record, state: KeyState) -> Any:
+        """Raise TypeError, because a join can only be passed to ``log.process``."""
+
+
+class JoinOperator(Operator, Join):
+    """The engine's side of a :class:`Join`."""
 
     is_join = True
     """Always True. It identifies a join in modules that cannot import this class."""
@@ -256,7 +264,7 @@ class Join(Operator):
         return True
 
 
-class IntervalJoin(Join):
+class IntervalJoin(JoinOperator):
     """See :func:`raftlog.joins.interval`.
 
     Nothing records that a buffered left record has found a match. A left join looks that up when the record
@@ -292,7 +300,7 @@ class IntervalJoin(Join):
         return not self.matches_of(self.chunks_of(part), LEFT, left), None
 
 
-class AsOfJoin(Join):
+class AsOfJoin(JoinOperator):
     """See :func:`raftlog.joins.as_of`.
 
     Each *version* of the table is an entry, so that a replaced or deleted value leaves the state at once. Its

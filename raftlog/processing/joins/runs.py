@@ -20,7 +20,7 @@ from raftlog.record.encoding import encode_value
 from raftlog.record.types import Record
 
 if TYPE_CHECKING:
-    from raftlog.processing.joins.operators import Join
+    from raftlog.processing.joins.operators import JoinOperator
 
 
 class JoinRun:
@@ -28,7 +28,7 @@ class JoinRun:
 
     until = NEVER
 
-    def __init__(self, join: Join, step: Step, part: PartitionState) -> None:
+    def __init__(self, join: JoinOperator, step: Step, part: PartitionState) -> None:
         call = step.call
         part.buffer = self
         self._join = join

@@ -64,7 +64,7 @@ def describe_work(
 
     topics = _checked_sources(source, sink, group, until)
 
-    given = ProcessConfig.given_in(settings)
+    given = ProcessConfig._given_in(settings)
     config = _config_for(fn, given)
     _check_function(fn, config)
 
@@ -256,7 +256,7 @@ def _check_order(work: Work) -> None:
             f"{config.semantics!r} and {config.order!r}"
         )
     if config.order != "partition":
-        if len(work.source) != 1 or ConsumerConfig.given_in(config.consumer) not in _TASK_CONSUMER_SETTINGS:
+        if len(work.source) != 1 or ConsumerConfig._given_in(config.consumer) not in _TASK_CONSUMER_SETTINGS:
             raise ConfigError(
                 f"order={config.order!r} processes records as tasks, so it requires exactly one source "
                 "topic, and accepts no consumer settings except auto_offset_reset='earliest'"

@@ -499,7 +499,7 @@ class PartitionSource:
     def _choose_offsets_to_commit(self) -> None:
         """Choose the offsets to commit: that of the first pending record, or else the consumer's position."""
         self._offsets_in_commit = {}
-        for place, position in self._consumer.positions_for_commit().items():
+        for place, position in self._consumer._positions_for_commit().items():
             if pending := self._pending.get(place):
                 # Otherwise a commit would only clear the attempt count.
                 if place in self._last_collected_partitions:
@@ -521,7 +521,7 @@ class PartitionSource:
         consumer is not polled before then.
         """
         self._choose_offsets_to_commit()
-        producer._manager.stage(self._consumer.member, self._offsets_in_commit)
+        producer._manager.stage(self._consumer._member, self._offsets_in_commit)
 
     async def finish(self, done: Sequence[Item[Record]]) -> None:
         """Commit the offsets in at-least-once mode, and note that they are committed."""

@@ -161,7 +161,7 @@ class OwnedPartitions:
         # A join needs the same partition of every source in one worker, which the range assignor ensures.
         if len(work.source) > 1:
             settings["assignor"] = "range"
-        if "fetch_wait_ms" not in ConsumerConfig.names_of(work.config.consumer):
+        if "fetch_wait_ms" not in ConsumerConfig._names_of(work.config.consumer):
             settings["fetch_wait_ms"] = _FETCH_WAIT_MS
         config = work.consumer_config(on_assigned=self._on_assigned, on_revoked=self._on_revoked, **settings)
 

@@ -20,7 +20,6 @@ from raftlog.errors import (
     RaftlogError,
     StaleMember,
     UnknownGroup,
-    from_wire,
 )
 from raftlog.net.rpc_groups import (
     LEAVE_EPOCH,
@@ -42,6 +41,7 @@ from raftlog.net.rpc_records import (
     ProduceRequest,
 )
 from raftlog.net.rpc_transactions import InitTransactionsRequest, WriteMarkersRequest
+from raftlog.util.wire_errors import from_wire
 from simulator.environment.disk import CrashMode
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import RAW, TIMEOUT_S, TOPIC, World, batch, create_request, outcome

@@ -17,7 +17,6 @@ from raftlog.errors import (
     StaleCoordinator,
     TransactionAborted,
     UnstableOffsets,
-    from_wire,
 )
 from raftlog.net.rpc_metadata import InitProducerRequest
 from raftlog.net.rpc_records import (
@@ -35,6 +34,7 @@ from raftlog.net.rpc_transactions import (
     WriteMarkersRequest,
 )
 from raftlog.storage.replica_log import ReplicaLog
+from raftlog.util.wire_errors import from_wire
 from simulator.environment.disk import CrashMode
 from tests.broker.broker_kit import RAW, TIMEOUT_S, batch, outcome
 from tests.broker.coordinators.coordination_kit import (

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from raftlog.errors import RaftlogError, from_wire
+from raftlog.errors import RaftlogError
 from raftlog.model.runs import Runs
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_queues import (
@@ -23,6 +23,7 @@ from raftlog.net.rpc_queues import (
 )
 from raftlog.record.codec import encode_batch
 from raftlog.record.control import Marker
+from raftlog.util.wire_errors import from_wire
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.broker_kit import World, batch, values_of
 

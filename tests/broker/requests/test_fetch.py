@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftlog.broker.requests import fetch, fetch_response
-from raftlog.errors import LeadershipLost, RaftlogError, from_wire
+from raftlog.errors import LeadershipLost, RaftlogError
 from raftlog.net.connection import RpcConnection
 from raftlog.net.frames import FRAME_BYTES_MAX
 from raftlog.net.rpc import WireError
@@ -22,6 +22,7 @@ from raftlog.net.rpc_records import (
     OffsetQuery,
 )
 from raftlog.record.batch import BATCH_BYTES_LIMIT
+from raftlog.util.wire_errors import from_wire
 from tests.broker.broker_kit import RAW, World, batch, values_of
 
 

@@ -13,7 +13,6 @@ import pytest
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.requests import fetch_sessions
 from raftlog.broker.requests.fetch import PartitionBudget
-from raftlog.errors import from_wire
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_cluster import OFFSET_END, DeleteRecordsRequest
 from raftlog.net.rpc_metadata import DeleteTopicRequest
@@ -25,6 +24,7 @@ from raftlog.net.rpc_records import (
     FetchResponse,
 )
 from raftlog.state.partition import SetLogStart
+from raftlog.util.wire_errors import from_wire
 from tests.broker.broker_kit import World, batch, values_of
 
 PARTITIONS = 4

@@ -9,17 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftlog.errors import (
-    LeadershipLost,
-    ProtocolError,
-    RaftlogError,
-    StorageFailed,
-    UnknownReplica,
-    from_wire,
-)
+from raftlog.errors import LeadershipLost, ProtocolError, RaftlogError, StorageFailed, UnknownReplica
 from raftlog.net.budget import REQUEST_BYTES
 from raftlog.net.connection import RpcConnection
 from raftlog.net.rpc_records import ProducePartition, ProduceRequest, ProduceResponse
+from raftlog.util.wire_errors import from_wire
 from tests.broker.broker_kit import RAW, World, batch
 
 PARTITIONS = 4

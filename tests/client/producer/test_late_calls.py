@@ -374,8 +374,8 @@ def test_send_offsets_of_another_thread_shares_the_fate_of_its_transaction(clust
 
     with consumer, log.producer(transactional_id=topic) as producer, ThreadPoolExecutor(2) as pool:
         assert consumer.poll(PATIENCE_S)
-        positions = consumer.positions_for_commit
-        consumer.positions_for_commit = lambda: pause(positions())
+        positions = consumer._positions_for_commit
+        consumer._positions_for_commit = lambda: pause(positions())
         txn = producer.transaction().begin()
         late = pool.submit(txn.send_offsets, consumer)
         assert pause.reached.wait(PATIENCE_S)

@@ -255,7 +255,7 @@ def test_consumer_expelled_from_its_group_commits_nothing() -> None:
                 await consumer.poll(timeout=10.0)
                 txn = await producer.transaction().begin()
                 await txn.send(TOPIC, b"a", partition=0)
-                await consumer.member.membership._send_leave(consumer.member.member_id)
+                await consumer._member.membership._send_leave(consumer._member.member_id)
                 with pytest.raises((StaleMember, TransactionAborted)):
                     await txn.send_offsets(consumer)
                 with pytest.raises(TransactionAborted) as caught:

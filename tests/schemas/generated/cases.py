@@ -50,7 +50,7 @@ class Case:
 def register(text: str, kind: str, registry: Registry | None = None) -> tuple[Registry, bytes]:
     """Register a schema, by default in a new mock registry. Return that, and the prefix for the values."""
     registry = registry or Registry(f"mock://{uuid4()}", subject="generated")
-    number = registry.connection()._client.register_schema("generated", Schema(text, kind))
+    number = registry._connection()._client.register_schema("generated", Schema(text, kind))
     return registry, b"\0" + number.to_bytes(4, "big")
 
 
