@@ -1,7 +1,7 @@
 """Deterministic simulation tests, which run whole raftlog clusters in virtual time and inject faults.
 
 Run ``python -m simulator --help`` for the options. README.md says what a run does, and
-docs/contributing/TESTING.md how to reproduce a failed one.
+tests/README.md how to reproduce a failed one.
 
 To learn the code, start with ``workloads.workload``, which performs one run,
 and ``swarm``, which derives a run's configuration from its seed.

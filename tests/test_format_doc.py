@@ -1,4 +1,4 @@
-"""Tests that the tables in docs/contributing/FORMAT.md are enough to parse what brokers write and send."""
+"""Tests that the tables in contributing/FORMAT.md are enough to parse what brokers write and send."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from simulator.environment.disk import SimDisk
 from tests.broker.partitions.partition_kit import Compacted
 from tests.format_kit import FILES, MACHINES, fields
 
-PAGE = (Path(__file__).parents[1] / "docs" / "contributing" / "FORMAT.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[1] / "contributing" / "FORMAT.md").read_text(encoding="utf-8")
 LARGE = 100_000
 
 
@@ -64,7 +64,7 @@ def checked(data: bytes, magic: str, at: int = 0) -> tuple[bytes, int]:
 
 def decoded(data: bytes, name: str, magic: str, at: int = 0) -> tuple[list[Any], int]:
     """Return the fields of a checked file and its end position. The number of fields must match
-    docs/contributing/LAYOUTS.md.
+    contributing/LAYOUTS.md.
     """
     body, end = checked(data, magic, at)
     values = msgspec.msgpack.decode(body)

@@ -1,4 +1,4 @@
-"""docs/contributing/LAYOUTS.md has the fields of everything that is stored or sent as a msgpack array.
+"""contributing/LAYOUTS.md has the fields of everything that is stored or sent as a msgpack array.
 
 ``python -m tests.test_layouts_doc`` regenerates the page.
 """
@@ -32,7 +32,7 @@ from raftlog.storage.volumes import bundles, compaction, volume_list
 from raftlog.storage.volumes.inputs import SealedSegment
 from tests.format_kit import FILES, MACHINES, fields
 
-PAGE: Final = Path(__file__).parents[1] / "docs" / "contributing" / "LAYOUTS.md"
+PAGE: Final = Path(__file__).parents[1] / "contributing" / "LAYOUTS.md"
 
 HEAD: Final = """\
 # Layouts

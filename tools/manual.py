@@ -11,7 +11,6 @@ ROOT: Final = Path(__file__).parents[1]
 DOCS: Final = ROOT / "docs"
 REFERENCE: Final = DOCS / "reference"
 RECIPES: Final = ROOT / "examples" / "recipes"
-CONTRIBUTING: Final = DOCS / "contributing"
 
 GENERATED_NOTE: Final = "<!-- Do not edit: `python -m tools.reference` writes this page from the source. -->"
 """The last line of each generated page. The other pages of the reference are written by hand."""
@@ -43,16 +42,17 @@ def is_generated(page: Path) -> bool:
     return GENERATED_NOTE in read(page)
 
 
-def for_users() -> list[Path]:
-    """Return the hand-written pages, except those for contributors."""
-    return [page for page in hand_written() if CONTRIBUTING not in page.parents]
+def for_contributors() -> list[Path]:
+    """Return the pages for contributors, which stand beside the code and are not part of the manual."""
+    named = ("CONTRIBUTING.md", "ARCHITECTURE.md", "tests/README.md")
+    return [*(ROOT / name for name in named), *sorted((ROOT / "contributing").glob("*.md"))]
 
 
 def in_reading_order() -> list[Path]:
-    """Return the pages for users in the order of the site's navigation."""
+    """Return the hand-written pages in the order of the site's navigation."""
     navigation = read(ROOT / "mkdocs.yml").partition("\nnav:\n")[2]
     listed = [ROOT / name for name in re.findall(r"\S+\.md$", navigation, re.MULTILINE)]
-    users = set(for_users())
+    users = set(hand_written())
     return [page for page in listed if page in users]
 
 

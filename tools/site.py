@@ -64,7 +64,7 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rank user guides highest in the search, and convert GitHub's alert boxes to those of the theme."""
     path = manual.ROOT / page.file.src_uri
-    if path not in manual.for_users() or manual.REFERENCE in path.parents:
+    if path not in manual.hand_written() or manual.REFERENCE in path.parents:
         page.meta["search"] = {"boost": _SEARCH_WEIGHT}
     return _ALERT.sub(_to_admonition, markdown)
 

@@ -33,7 +33,7 @@ cluster, set ``kafka_port`` in the config, and connect to ``broker.kafka.address
 In a cluster on Ray, ``raftlog.start(kafka_port=9092)`` opens the ports.
 
 Clients and tools do not notice the following differences from Kafka, but programs that build requests by hand
-may. docs/kafka/migrate.md lists the differences that users notice, and docs/contributing/DIVERGENCE.md lists
+may. docs/kafka/migrate.md lists the differences that users notice, and contributing/DIVERGENCE.md lists
 more.
 
 - Leader epochs start at 1. Epoch 0 means "unknown", which is how some Go clients use it.

@@ -19,6 +19,6 @@ those below it in this list, and its docstring says where to start:
 - ``stored_state`` defines the stored bytes of keyed state, and holds them in memory.
 - ``item`` is one input record with its outcome, and ``private_copies`` keeps calls from sharing objects.
 
-docs/contributing/PROCESSING.md explains the design. This package may import ``queues``, ``client`` and the
+contributing/PROCESSING.md explains the design. This package may import ``queues``, ``client`` and the
 foundations.
 """

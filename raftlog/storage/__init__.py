@@ -3,7 +3,7 @@ each replica.
 
 All replicas of a broker append to one journal, so a single fdatasync serves them all (*group commit*).
 Committed entries are later copied from memory to segment files in the background, which is called *flushing*.
-docs/contributing/FORMAT.md, section "On disk", describes every byte.
+contributing/FORMAT.md, section "On disk", describes every byte.
 
 Terms used in this package:
 

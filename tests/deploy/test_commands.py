@@ -16,7 +16,7 @@ from raftlog.cli.main import app
 from tools import manual
 
 ROOT = Path(__file__).parents[2]
-TEXTS = manual.hand_written()
+TEXTS = manual.hand_written() + manual.for_contributors()
 DEPLOYMENT = sorted(
     [
         ROOT / "cluster.yaml",

@@ -24,7 +24,7 @@ def test_names_of_pages_differ_in_more_than_case():
 
 
 def test_the_pages_for_users_have_lower_case_names_in_a_folder():
-    names = [manual.name_of(page) for page in manual.for_users() if page.name != "README.md"]
+    names = [manual.name_of(page) for page in manual.hand_written() if page.name != "README.md"]
     assert [name for name in names if not re.fullmatch(r"docs/[a-z]+/[a-z-]+\.md", name)] == []
 
 
@@ -32,6 +32,15 @@ def test_the_index_links_to_all_pages():
     index = manual.DOCS / "README.md"
     linked = {index.parent / each.partition("#")[0] for each in manual.links(manual.read(index))}
     assert {page for page in manual.hand_written() if manual.DOCS in page.parents} - {index} - linked == set()
+
+
+@pytest.mark.parametrize("page", manual.for_contributors(), ids=manual.name_of)
+def test_the_links_of_the_pages_for_contributors_lead_somewhere(page):
+    for link in manual.links(manual.read(page)):
+        name, _, anchor = link.partition("#")
+        target = page.parent / name if name else page
+        assert target.exists(), link
+        assert not anchor or anchor in manual.anchors(target), link
 
 
 def test_an_example_is_found_on_whichever_page():

@@ -14,7 +14,8 @@ from tools import manual
 
 PATTERNS = ("raftlog/**/*.py", "raftlog/**/*.js", "simulator/**/*.py", "examples/**/*.py", "deploy/**/*")
 POINTER = re.compile(
-    r"""(?:["*](?P<title>[A-Z][^"*]+)["*] in )?(?<![\w/])(?P<page>docs/[\w/-]+\.md)(?:#(?P<anchor>[\w-]+))?"""
+    r"""(?:["*](?P<title>[A-Z][^"*]+)["*] in )?"""
+    r"""(?<![\w/])(?P<page>(?:docs|contributing)/[\w/-]+\.md)(?:#(?P<anchor>[\w-]+))?"""
 )
 CONTINUATION = re.compile(r"""["']\n *f?["']""")
 """Matches the break between two parts of a string that continues on the next line."""
@@ -32,7 +33,7 @@ def dead_pointers(text: str) -> Iterator[str]:
 def test_pointers_to_the_manual_lead_somewhere():
     files = [each for pattern in (*PATTERNS, "*.yaml") for each in manual.ROOT.glob(pattern)]
     texts = {each: manual.read(each) for each in files if each.is_file() and each.suffix != ".pyc"}
-    texts = {path: text for path, text in texts.items() if "docs/" in text}
+    texts = {path: text for path, text in texts.items() if "docs/" in text or "contributing/" in text}
     assert len(texts) > 30
     assert [(manual.name_of(path), each) for path in texts for each in dead_pointers(texts[path])] == []
 

@@ -1,7 +1,7 @@
 """Claims of the Raft thesis that are tested outside of ``test_thesis``.
 
 This list and the tests in ``test_thesis`` together cover the guarantees of the thesis that raftlog's Raft
-core provides. docs/contributing/DIVERGENCE.md describes where the core departs from the thesis.
+core provides. contributing/DIVERGENCE.md describes where the core departs from the thesis.
 """
 
 from __future__ import annotations

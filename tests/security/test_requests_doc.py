@@ -1,4 +1,4 @@
-"""Checks that docs/contributing/REQUESTS.md has a correct row for every request of both protocols.
+"""Checks that contributing/REQUESTS.md has a correct row for every request of both protocols.
 
 If you add a request, or a field that holds an identity or an amount, answer that page's three questions for
 it.
@@ -31,7 +31,7 @@ from tests.kafka.kafka_kit import SimClient
 from tests.kafka.permission_table import values_of
 from tests.security.security_kit import GROUP, ID, NATIVE, Places
 
-PAGE = Path(__file__).parents[2] / "docs" / "contributing" / "REQUESTS.md"
+PAGE = Path(__file__).parents[2] / "contributing" / "REQUESTS.md"
 IDENTITY = re.compile(
     r"(producer|transactional|member|group|instance|client|replica)_ids?|group_instance_id|groups(_names)?"
     r"|producer|worker|before|held|session|users?|principal(_name|_filter)?"
@@ -141,7 +141,7 @@ class _Nowhere:
 
 def test_documented_limits_match_the_code():
     text = PAGE.read_text()
-    files = dict(re.findall(r"^\[([\w.]+)\]: \.\./\.\./(.*)\.py$", text, re.MULTILINE))
+    files = dict(re.findall(r"^\[([\w.]+)\]: \.\./(.*)\.py$", text, re.MULTILINE))
     limits = re.findall(r"\[([\d,]+) ?(\w*)\]\[([\w.]+)\]", text)
     assert {label for _, _, label in limits} == set(files)
     assert len(limits) == text.count("][")

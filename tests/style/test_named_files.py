@@ -1,4 +1,6 @@
-"""Checks that the files named in the manual, and the tests named in `make lowest`, exist."""
+"""Checks that the files named in the manual and for contributors, and the tests named in `make lowest`,
+exist.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = ("raftlog", "simulator", "tests", "examples", "bench", "deploy", "tools", "docs")
 FILES = {f"/{path.relative_to(ROOT)}" for folder in FOLDERS for path in (ROOT / folder).rglob("*.*")}
 NAMED = re.compile(r"`([a-z_]+(?:/[\w-]+)*\.(?:py|md|yaml|json|js|txt))\b`")
-PAGES = manual.hand_written()
+PAGES = manual.hand_written() + manual.for_contributors()
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda path: str(path.name))

@@ -11,7 +11,7 @@ cluster secret do not count as users, and may do everything.
 - A request that names a producer but does not go to its coordinator has a ``claim``, which is verified first
   (``producer_claims``).
 
-For each request, ``docs/contributing/REQUESTS.md`` lists whose identity it names, how much work its numeric
+For each request, ``contributing/REQUESTS.md`` lists whose identity it names, how much work its numeric
 fields can cause, and what state it leaves behind.
 """
 

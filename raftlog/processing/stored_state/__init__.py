@@ -1,4 +1,4 @@
-"""The stored form of keyed state. This package does no I/O. See "Keyed state" in docs/contributing/FORMAT.md.
+"""The stored form of keyed state. This package does no I/O. See "Keyed state" in contributing/FORMAT.md.
 
 Start with ``layout``, which defines the records of the state topic. ``values`` is the default encoding of a
 value, and ``window_blocks`` that of a key's open windows. ``store`` holds a partition's entries in memory,
