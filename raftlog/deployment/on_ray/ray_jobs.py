@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import re
 import tempfile
 import threading
@@ -37,6 +36,7 @@ from raftlog.deployment.observed import HEAD_RESTARTED, NOT_STARTED, Job
 from raftlog.deployment.on_ray.job_memory import MemoryGuard
 from raftlog.deployment.on_ray.job_output import remove_output, rotate_output
 from raftlog.deployment.on_ray.job_settings import entrypoint_of, runtime_env_of
+from raftlog.deployment.on_ray.own_dashboard import forget_other_clusters
 from raftlog.errors import ConfigError, DeploymentsUnavailable, RaftlogError
 
 T = TypeVar("T")
@@ -585,13 +585,3 @@ def _cause_of_exit(code: int, lines: Sequence[str]) -> str:
 def _last_line(text: str) -> str:
     """Return the last line of an error, because Ray's dashboard sends whole tracebacks."""
     return next((line.strip() for line in reversed(text.splitlines()) if line.strip(" .")), "")
-
-
-def forget_other_clusters() -> None:
-    """Remove the environment variables that override the address given to Ray's Jobs client.
-
-    Ray's head node inherits these variables from the shell that starts it, so they may point to another Ray
-    cluster, such as a production one. Call this only in the deployment supervisor's own process.
-    """
-    for name in ("RAY_API_SERVER_ADDRESS", "RAY_ADDRESS"):
-        os.environ.pop(name, None)
