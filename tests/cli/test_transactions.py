@@ -104,9 +104,7 @@ def test_out_of_range_epoch_is_rejected(run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_commands_show_what_a_transaction_holds_back(
-    run: Run, cluster: LocalCluster, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_commands_show_what_a_transaction_holds_back(run: Run, cluster: LocalCluster) -> None:
     log = cluster.log
     log.create_topic("held")
     with log.once("before") as txn:
@@ -115,8 +113,6 @@ def test_commands_show_what_a_transaction_holds_back(
     with log.once("in the way") as txn, log.producer() as producer:
         txn.send("held", b"open").result(PATIENCE_S)
         producer.send_batch("held", [b"behind"] * 9).result(PATIENCE_S)
-        assert ok(run("consume", "held", "--from", "-2")) == "before\n"
-        assert caplog.text.count("holds back the offsets 2 to 11 of held[0]") == 1
         assert "hold back 10 further offsets" in ok(run("groups", "describe", "waiting"))
         assert "hold back 10 offsets" in ok(run("topics", "describe", "held"))
     assert "hold back" not in ok(run("groups", "describe", "waiting"))

@@ -77,6 +77,7 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
     send_events(log, "sales", LATE + IN_TIME)
     joins.send_rows(log, joins.CONTINUED)
     for group in programs():
+        run(log, group, group, "end")  # A drain would hold the watermark, and so count the late records.
         run(log, group, group, "drain")
 
     for name in WINDOWS:
