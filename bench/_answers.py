@@ -1,7 +1,5 @@
 """Computes the correct results of the jobs in ``_jobs.py`` with plain loops, and checks a job's outputs."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Draws the two bar charts of bench/RESULTS.md. Bars are medians, and lines span all rounds."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import median
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The README's pipeline and its input. This file also runs with the code of the last release."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from random import Random

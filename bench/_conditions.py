@@ -1,7 +1,5 @@
 """Records the conditions of a measurement: the machine, the date, and the versions of what took part."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

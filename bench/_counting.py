@@ -1,7 +1,5 @@
 """Counts what the brokers and the clients in this process do. The process runs in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

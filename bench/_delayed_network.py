@@ -8,8 +8,6 @@ delay. The calling process is one more host, and must already be in a network na
 The relay and the probe that measures the round-trip time are processes that run this file.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

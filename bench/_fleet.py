@@ -3,8 +3,6 @@
 Each process runs this file, and exchanges lines of JSON with the benchmark on its standard streams.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

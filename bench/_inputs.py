@@ -1,7 +1,5 @@
 """The inputs of the windows and joins in ``_jobs.py``. All are JSON records of about 100 bytes."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ The working tree's broker runs in this process, and also serves Flink. The relea
 that broker, so the release gets its own, in a child process.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

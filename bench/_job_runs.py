@@ -5,8 +5,6 @@ Each run of raftlog has a worker process of its own. This file also runs with re
 input, and prints their results, each as a line of JSON.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -4,8 +4,6 @@
 ``RESULT``. ``PYTHONPATH`` selects the version of raftlog, so this file also runs with release 1.9.0.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import pickle

@@ -1,7 +1,5 @@
 """Lists the windows and joins that ``operators.py`` measures. This file also runs with release 1.9.0."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Profiles a worker with py-spy, and prints where its threads have spent their time."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Generates the JSON records that the benchmarks send. Every run gets the same records."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime
 from random import Random

@@ -3,8 +3,6 @@
 This file also runs with the code of earlier releases, so it may use only what they have too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

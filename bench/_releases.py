@@ -1,7 +1,5 @@
 """Unpacks the code of earlier releases, so that a benchmark can compare the working tree with them."""
 
-from __future__ import annotations
-
 import runpy
 import subprocess
 from pathlib import Path

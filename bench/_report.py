@@ -1,7 +1,5 @@
 """Helpers that all benchmarks share: the command line, percentiles, printed tables and the JSON file."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

@@ -1,7 +1,5 @@
 """Measures several contenders in alternating rounds, so that drift of the machine affects all of them."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

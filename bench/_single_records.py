@@ -8,8 +8,6 @@ sequence number and checksum into every request.
 ``regress.py`` also runs this file with the code of the last release.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import random

@@ -8,8 +8,6 @@ The simulator cannot do this job, because it runs neither threads nor the real d
 internals of its own release. This module replaces only parts of the standard library, and uvloop.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import concurrent.futures.thread

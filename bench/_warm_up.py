@@ -6,8 +6,6 @@ time, so a steady speed does not show that it is warm. The warm-up therefore wat
 compilers' threads. If a workload reports Kafka's rate and cost, these must have levelled off as well.
 """
 
-from __future__ import annotations
-
 import argparse
 import time
 from collections.abc import Callable, Iterable, Sequence

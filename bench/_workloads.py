@@ -1,7 +1,5 @@
 """The workloads that several systems run: single records for latency, and loads of a Kafka client."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

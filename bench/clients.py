@@ -4,8 +4,6 @@ Both clients compress with lz4, and send idempotently to a topic with six partit
 and decodes JSON with msgspec. The brokers have processes of their own, so their time is not counted.
 """
 
-from __future__ import annotations
-
 import json
 import tempfile
 import time

@@ -7,8 +7,6 @@ function.
     python bench/columns.py [--rows N] [--rounds N] [--json PATH]
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -4,8 +4,6 @@ Both have three replicas on file storage, and the servers sync before they ackno
 stream until a worker acknowledges it, which the worker does after it has stored the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Final

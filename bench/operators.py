@@ -8,8 +8,6 @@
 A cost is the processor time of the worker and the broker together. The results of every run are checked.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ A page marks each generated block with ``<!-- bench:NAME -->`` and ``<!-- /bench
 contents of the blocks.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

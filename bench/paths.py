@@ -7,8 +7,6 @@ Each workload is a script in ``workloads``, which runs with either version. It t
 and prints its figures as a line of JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -5,8 +5,6 @@ broker's are reported. The topic has one partition, because only raftlog keeps a
 results are checked.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The pipeline runs with a backlog, and at a steady rate. Each contender runs in a
 broker runs in this one. The processor time of both is reported. All results of the pipeline are checked.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import time
 from bisect import bisect_left

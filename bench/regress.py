@@ -10,8 +10,6 @@ folder lists the costs, and what they cannot show.
 The exit status is 0 if nothing has regressed, 1 if something has, and 2 if the comparison could not be made.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import math

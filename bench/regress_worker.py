@@ -5,8 +5,6 @@
 The program prints lines of JSON: first the folder of the package, and then the runs of each workload.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import math

@@ -7,8 +7,6 @@ all of them. Each contender runs in a process of its own, whose processor time i
 Without an argument, all three are measured.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -3,8 +3,6 @@
 Keys have 12 bytes and values 100. One broker runs without Ray, and the table is in a separate process.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from functools import partial

@@ -2,8 +2,6 @@
 values with pandas.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from pathlib import Path
 from typing import Any

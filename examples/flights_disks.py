@@ -1,7 +1,5 @@
 """Checks with ``raftlog verify`` that the replicas which ``flights.py`` has written are intact and equal."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sysconfig

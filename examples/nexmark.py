@@ -8,8 +8,6 @@ auction's id, so a query that groups by anything else uses ``raftlog.regroup``. 
 process, without Ray.
 """
 
-from __future__ import annotations
-
 import operator
 import random
 import sys

@@ -4,8 +4,6 @@ Such a pickle names each class by the module in which it was first released, and
 fields that were added to a description later. raftlog's own stored formats contain no pickles.
 """
 
-from __future__ import annotations
-
 import importlib
 import sys
 from importlib.abc import Loader, MetaPathFinder

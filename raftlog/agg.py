@@ -8,8 +8,6 @@ has the wrong type, or is missing without ``optional=True``, is invalid, and cou
 window's aggregates. See docs/process/windows.md.
 """
 
-from __future__ import annotations
-
 from raftlog.errors import ConfigError
 from raftlog.processing.aggregates import aggregates
 from raftlog.processing.aggregates.aggregates import Aggregate

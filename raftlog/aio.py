@@ -15,8 +15,6 @@ Ray. A Log can be used on several event loops, in sequence or concurrently, and 
 each. A producer, a consumer or a ``process`` is bound to the loop on which it was created.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

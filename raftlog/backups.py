@@ -3,8 +3,6 @@
 The methods of a Log, such as ``keep_points`` and ``mark_point``, manage the points of a running cluster.
 """
 
-from __future__ import annotations
-
 import time
 
 from msgspec.structs import replace

@@ -27,8 +27,6 @@ Errors keep these attributes when they are pickled, when ``ray.get`` raises them
 to a client. A broker sends (class name, message, details), from which :func:`from_wire` rebuilds the error.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 

@@ -7,8 +7,6 @@
 The first source topic is the *left* side, and the second is the *right* side. See docs/process/joins.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """The version of raftlog, which both sides of a connection send in the handshake."""
 
-from __future__ import annotations
-
 import importlib.metadata
 from functools import cache
 from typing import Final

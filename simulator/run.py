@@ -1,7 +1,5 @@
 """Run one seed and judge how it ended; shrink a failing run to the faults that it needs."""
 
-from __future__ import annotations
-
 import signal
 import time
 import traceback

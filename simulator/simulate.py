@@ -1,7 +1,5 @@
 """The command ``python -m simulator``: run seeds or planted bugs, and report what was found."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

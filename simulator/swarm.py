@@ -4,8 +4,6 @@ This is *swarm testing* (Groce et al., 2012): every seed has only some kinds of 
 frequency. A run with few kinds of faults tests their combinations more deeply than a run with all of them.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, replace
 from typing import Any, Final

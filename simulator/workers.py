@@ -1,7 +1,5 @@
 """The worker processes that run seeds."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import os

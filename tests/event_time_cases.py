@@ -7,8 +7,6 @@ Results are compared as tuples: ``("window", key, start, end, timestamp, *ids)``
 and ``("late", input, id)``.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter, deque

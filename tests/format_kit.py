@@ -1,7 +1,5 @@
 """Lists the stored structures and their fields, which tests compare with the documentation."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Helpers that set the number of random inputs for a test, and that derive further inputs."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections.abc import Callable, Iterator

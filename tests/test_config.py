@@ -1,8 +1,6 @@
 """Settings: Kafka's and raftlog's names, suggestions for typos, limits, contradictions, and the
 environment."""
 
-from __future__ import annotations
-
 import pickle
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the reading of a thread's wait for a CPU."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 

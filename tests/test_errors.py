@@ -1,7 +1,5 @@
 """Every error can be pickled and sent, and says how to handle it."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 import warnings

@@ -1,7 +1,5 @@
 """If an extra is not installed, its functions raise an error that names everything to install."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Tests that the tables in contributing/FORMAT.md are enough to parse what brokers write and send."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tools such as notebooks, pydantic and documentation generators can inspect every public class."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import typing

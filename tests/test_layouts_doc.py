@@ -3,8 +3,6 @@
 ``python -m tests.test_layouts_doc`` regenerates the page.
 """
 
-from __future__ import annotations
-
 import types
 import typing
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Pickles of public values that users stored with release 1.9 still load, with all of their fields."""
 
-from __future__ import annotations
-
 import importlib
 import pickle
 

@@ -2,8 +2,6 @@
 with them.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Runs the manual's queue examples exactly as they are printed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests the helper that derives more random inputs from those that Hypothesis has drawn."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """After /tmp has been cleaned, commands either still work or explain why they cannot."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Fuzzes the small parsers of untrusted input. Each must return a result or raise its documented error."""
 
-from __future__ import annotations
-
 import io
 from contextlib import suppress
 

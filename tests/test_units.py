@@ -1,7 +1,5 @@
 """Tests parsing and formatting of durations and sizes."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Writes the files of deploy/kuberay that follow from others: ``python -m tools.make_kuberay``."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

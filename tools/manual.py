@@ -1,7 +1,5 @@
 """Finds the manual's pages and parses their parts, so that tools and tests need not hard-code page names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -5,8 +5,6 @@ the quick tests in a new clone, that repeated work and the messages between the 
 the cost. A file's shard depends only on its path, so the shards need not communicate.
 """
 
-from __future__ import annotations
-
 import argparse
 import zlib
 from pathlib import Path

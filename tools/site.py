@@ -4,8 +4,6 @@ The site mirrors the layout of the repository, with the README as its home page,
 host also work on the site. Other files that pages link to, such as examples, are published as plain text.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import sys

@@ -1,7 +1,5 @@
 """Measures the decoding of JSON to columns if 1 % of the values have a wrong type, in processor time."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

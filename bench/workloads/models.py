@@ -3,8 +3,6 @@
 The model takes 50 µs for each record and releases the interpreter, as one on a GPU does.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import sys

@@ -3,8 +3,6 @@
 The topics have six partitions. All records are read back, and compared with the lines.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Measures three brokers while a producer with default settings writes 1 MB/s, and a consumer reads along."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

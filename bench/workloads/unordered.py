@@ -4,8 +4,6 @@ Each order processes a backlog in six partitions for four seconds, after a secon
 are read back, and must be distinct records of the input, as many as the worker has counted.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

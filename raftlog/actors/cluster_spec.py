@@ -2,8 +2,6 @@
 broker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

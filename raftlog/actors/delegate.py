@@ -6,7 +6,7 @@ on to an ordinary object, the *host*. A later release can add methods to the hos
 rolling upgrade.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # Ray would pickle the types in an actor's signatures.
 
 import inspect
 from typing import Any

@@ -1,7 +1,5 @@
 """Lets a background thread await a Ray call, even if another thread calls ``ray.shutdown()`` meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

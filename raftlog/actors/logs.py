@@ -1,7 +1,5 @@
 """Writes the log lines of raftlog's actors to their own files in Ray's log folder."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from raftlog.actors.ray_internals import ray_private

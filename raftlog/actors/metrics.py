@@ -4,8 +4,6 @@ Ray adds the prefix ``ray_`` to their names. Without Ray's agent (``pip install 
 dropped, and everything else works.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable

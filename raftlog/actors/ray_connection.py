@@ -1,7 +1,5 @@
 """Attaches this process to Ray, with quick and clear errors where Ray itself would keep retrying."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import logging

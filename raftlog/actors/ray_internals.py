@@ -1,7 +1,5 @@
 """Gives safe access to Ray's private API, any part of which may disappear in the next Ray release."""
 
-from __future__ import annotations
-
 import enum
 import logging
 import threading

@@ -2,8 +2,6 @@
 ``raftlog.net.tunnel``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

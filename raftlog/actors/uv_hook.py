@@ -5,8 +5,6 @@ Nodes can get raftlog in that way. But if the project refers to a path outside t
 after ``uv add ../raftlog``, no worker can start, and Ray keeps trying without reporting an error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

@@ -1,7 +1,5 @@
 """Tells the user what a slow call is waiting for, so that it does not appear to hang."""
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterator

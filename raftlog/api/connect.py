@@ -4,8 +4,6 @@ Ray and ``raftlog.actors`` are imported only when a cluster is looked up through
 ``servers`` does not import them at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

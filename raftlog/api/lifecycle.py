@@ -4,8 +4,6 @@ This module is above ``raftlog.actors``, whose actors use a Log themselves. Ray 
 these functions is called.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

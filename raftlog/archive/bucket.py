@@ -13,8 +13,6 @@ Every error names the object:
   will fail in the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple, Protocol
 

@@ -5,8 +5,6 @@ that case some partitions lack the marker, and only the transaction coordinator'
 ended. A transaction that is undecided in the cut counts as aborted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Final, NamedTuple

@@ -22,8 +22,6 @@ later therefore still finds its next cut number in use. Old takeover cuts are re
 no tails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Sequence

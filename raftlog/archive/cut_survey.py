@@ -1,7 +1,5 @@
 """Looks up topics and their end offsets in a series of cuts (cluster snapshots)."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -5,8 +5,6 @@ precise, and is preserved when the archive is copied. The store's timestamp does
 clocks, but copying the archive replaces it with the time of the copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from math import inf

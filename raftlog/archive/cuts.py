@@ -19,8 +19,6 @@ All clusters that ever use the folder share one sequence of cut numbers, and a c
 number is still free. If two clusters try to continue from the same cut, only one of them succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter

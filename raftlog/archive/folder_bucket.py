@@ -7,8 +7,6 @@ A writer that is killed leaves its temporary file behind. Once that file is a da
 lists the folder removes it. If the original writer turns out to be alive, its write fails and is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ group. The cluster metadata is needed to interpret everything else, so the archi
 the *spare*.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

@@ -12,8 +12,6 @@ Credentials come from the usual places on the node: environment variables, or th
 service account.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Picks the :class:`~raftlog.archive.bucket.Bucket` implementation for a URL."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit

@@ -17,8 +17,6 @@ A cluster claims the archive by creating the next cut. If two clusters try, only
 cluster is still alive, it fails to create its own next cut, and so learns that it has been taken over.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from secrets import token_bytes, token_hex

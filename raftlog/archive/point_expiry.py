@@ -14,8 +14,6 @@ Every cut is kept until its successor is an hour old. Four rules keep a cut for 
   cuts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple

@@ -9,8 +9,6 @@ These settings are in the archive and not in the cluster's metadata, because a r
 back. A mark has all its data in its object's name, so one listing reads all marks.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

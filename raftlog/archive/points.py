@@ -5,8 +5,6 @@ ArchiveUnavailable or ArchiveRefused if a request to the store fails, and DataNo
 cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """Reads and counts the committed records of an archived partition, a few megabytes at a time."""
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable

@@ -2,8 +2,6 @@
 correctly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -2,8 +2,6 @@
 running.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 import msgspec

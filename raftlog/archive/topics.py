@@ -1,7 +1,5 @@
 """Describes the topics in an archive, for readers that access it directly and not through brokers."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple

@@ -7,8 +7,6 @@ figures differ from the expected ones, the bundle is *suspect*, and a second lis
 objects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from bisect import bisect_right

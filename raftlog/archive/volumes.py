@@ -9,8 +9,6 @@ One request fetches the index. Each further request fetches any number of consec
 of frames to which the index points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from bisect import bisect_left, bisect_right

@@ -1,7 +1,5 @@
 """Starts a broker on a data directory."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

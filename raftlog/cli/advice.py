@@ -1,7 +1,5 @@
 """Adapts error messages to the command line, so that hints name commands and options, not Python calls."""
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """``raftlog autostart``: makes a cluster return by itself whenever Ray's head starts."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

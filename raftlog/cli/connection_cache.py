@@ -11,8 +11,6 @@ by that user, and the secret is encrypted with the user's Ray token, if there is
 removed or replaced cannot use the file either.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import hmac

@@ -1,7 +1,5 @@
 """``raftlog console``: serves the web console for a cluster, and opens it in the browser."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import typer

@@ -8,8 +8,6 @@ The sniffers of ``csv``, CleverCSV and DuckDB cannot replace this module, becaus
 example, they take a spreadsheet's title row for the header.
 """
 
-from __future__ import annotations
-
 import contextlib
 import csv
 import itertools

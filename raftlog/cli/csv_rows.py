@@ -8,8 +8,6 @@ first line such as ``sep=;`` (an Excel convention) sets the separator. ``csv_lay
 the header of other files.
 """
 
-from __future__ import annotations
-
 import csv
 import itertools
 import re

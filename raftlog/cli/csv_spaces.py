@@ -4,8 +4,6 @@ Python's ``csv`` module does not say whether a cell was quoted, so these functio
 Spaces inside quotes always belong to the value.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Iterable, Iterator

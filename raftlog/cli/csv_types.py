@@ -3,8 +3,6 @@
 A column gets a type other than string only if every cell of the whole file has that type beyond doubt.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ dateutil cannot replace this module. It fills missing parts from today's date, i
 inverts ``GMT+2``, and guesses the century.
 """
 
-from __future__ import annotations
-
 import calendar
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """Helpers that print tasks and dead letters, either in paginated lists or individually in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Final
 

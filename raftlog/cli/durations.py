@@ -1,7 +1,5 @@
 """Command-line options that take a duration, such as ``90s``, ``2h`` or a number of seconds."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

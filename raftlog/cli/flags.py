@@ -1,7 +1,5 @@
 """Declares boolean command-line options (flags)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import typer

@@ -8,8 +8,6 @@ also receives the signal, through ``signal.set_wakeup_fd``, and ends the process
 GRACE_S. The only exception is a step inside :func:`postpone_interrupts`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

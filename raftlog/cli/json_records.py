@@ -1,7 +1,5 @@
 """Parses records in the JSON formats of ``raftlog consume --json``, kcat, rpk and web consoles."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, BinaryIO, Final

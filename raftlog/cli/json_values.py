@@ -1,7 +1,5 @@
 """Parses the input of ``raftlog produce --jsonl``, in which each line of JSON is the value of one record."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from functools import cache

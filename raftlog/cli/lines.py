@@ -3,8 +3,6 @@
 ``json_records`` and ``csv_rows`` parse other input formats.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import re

@@ -9,8 +9,6 @@
 Tracebacks indicate bugs, and are printed only with RAFTLOG_LOG_LEVEL=debug.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The ``--quiet`` option of the list commands, which prints only names, for use in scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Annotated
 

@@ -4,8 +4,6 @@ The command executes itself again. It keeps its process id and its standard stre
 Kubernetes notices nothing, and their signals still arrive.
 """
 
-from __future__ import annotations
-
 import logging
 import multiprocessing
 import os

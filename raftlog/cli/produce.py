@@ -4,8 +4,6 @@
 are not acknowledged.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

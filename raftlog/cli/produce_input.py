@@ -1,7 +1,5 @@
 """Checks the options of ``raftlog produce`` that describe its input, and reads that input as records."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import io

@@ -1,7 +1,5 @@
 """Asks the user to confirm a change."""
 
-from __future__ import annotations
-
 import sys
 
 import typer

@@ -5,8 +5,6 @@ this machine, its identity file holds all that is needed to connect. Only otherw
 why no broker runs.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The command-line options that ``raftlog start``, ``restart`` and ``autostart`` share."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -6,8 +6,6 @@ only if a date with the same separator has proved the order. The separator matte
 rewrites the dates that it understands in its own style, and leaves the others as they were.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Formats times in UTC for command output, and describes the time formats that ``util/times.py`` accepts."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from typing import Final

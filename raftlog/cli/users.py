@@ -1,7 +1,5 @@
 """``raftlog users``: lists, adds and removes users, and changes their passwords."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@
 This module is cheap to import. The values are described and validated by the models in :mod:`raftlog.config`.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The base class of all settings models, and the types of fields that several of them have."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Mapping
 from typing import Annotated, Any, ClassVar, Final, Literal, Self, TypeAlias

@@ -1,7 +1,5 @@
 """The settings of a broker."""
 
-from __future__ import annotations
-
 from ipaddress import ip_address
 from typing import Annotated, Any, Final
 

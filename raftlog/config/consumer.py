@@ -1,7 +1,5 @@
 """The settings of a consumer."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Annotated, Any, Literal, TypeAlias
 

@@ -4,8 +4,6 @@ Every CLI command reads these variables. They are therefore validated by hand, u
 ``raftlog.config``: importing pydantic would take longer than most commands take to run.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ back. A value is still rejected if it promises something that raftlog does not d
 are kept, which records are rejected, or how many brokers store them.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The settings of ``log.process``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """The settings of a producer."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, TypeAlias
 
 from pydantic import Field

@@ -4,8 +4,6 @@ An action is a change to the cluster, such as deleting a topic. These endpoints 
 make a change, and they apply only a plan that the user has seen.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final

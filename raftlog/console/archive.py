@@ -4,8 +4,6 @@ The page shows only what the brokers report. It does not open the object store, 
 no credentials for it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from aiohttp import web

@@ -1,7 +1,5 @@
 """The API of the page for a single broker, which shows its replicas and settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

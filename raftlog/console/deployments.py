@@ -3,8 +3,6 @@
 The server adds these routes only if the console may inspect deployments. No route changes anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any, Final

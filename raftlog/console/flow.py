@@ -4,8 +4,6 @@ The sample holds only what the console's user may see, so a hidden topic or grou
 folds and arranges the result (``static/flow_graph.js``).
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

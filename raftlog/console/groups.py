@@ -1,7 +1,5 @@
 """The API of the pages that list consumer groups and show one group."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Server-side search, sorting and pagination, so that the browser receives only the rows that it shows."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final

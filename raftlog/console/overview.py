@@ -1,7 +1,5 @@
 """The API of the Overview page, and of the cluster health banner that appears on every page."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The API of the Queues pages, which show waiting and running tasks and the workers that process them."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

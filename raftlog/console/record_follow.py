@@ -1,7 +1,5 @@
 """Follows a topic and streams new records as they arrive, for the Live view of the Records page."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections import deque

@@ -4,7 +4,7 @@ The functions in this module work on bytes that have already been fetched and do
 worker thread.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `bytes` would hide the type of that name.
 
 from contextlib import suppress
 from math import inf

@@ -14,8 +14,6 @@ To read backwards, a cursor fetches a range of offsets just below its position. 
 fetch how many offsets fit into the next one.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence

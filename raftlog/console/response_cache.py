@@ -1,7 +1,5 @@
 """A short-lived cache of broker responses that several open pages request at the same time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar

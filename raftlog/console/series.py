@@ -1,7 +1,5 @@
 """A compact in-memory time series."""
 
-from __future__ import annotations
-
 import math
 from array import array
 from typing import Final

@@ -1,7 +1,5 @@
 """Prepares topic and broker settings for display, with their defaults and descriptions."""
 
-from __future__ import annotations
-
 import ast
 import inspect
 from collections.abc import Mapping

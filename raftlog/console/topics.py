@@ -1,7 +1,5 @@
 """The API of the pages that list topics and show one topic."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final

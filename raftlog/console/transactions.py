@@ -1,7 +1,5 @@
 """The API of the Transactions page, which shows the open transactions and their ages."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 from typing import Final
 

@@ -24,8 +24,6 @@ takes those that spread each topic most evenly (``topic_spread.py``), so that a 
 broker. An uneven topic alone never causes a move.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ It may be killed at any point, and two controllers may run at once. Brokers obey
 last. The other one pauses for a while and then takes control again, because its successor may have died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -2,8 +2,6 @@
 they lead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Retention and compaction make sizes swing. A plan that balanced the sizes of one
 next plan, and replicas would move for ever.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -24,8 +24,6 @@ A partition without a leader keeps its replicas, wherever they are and whatever 
 replicas would have no leader to copy from, and the old ones may hold the only copies of the records.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -16,8 +16,6 @@ above 97%  Copies to the broker are undone, because they may never finish.
 The gaps between the thresholds keep replicas from moving back and forth. Disks of any size can be mixed.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

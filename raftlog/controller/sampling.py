@@ -1,7 +1,5 @@
 """Derives cluster-wide metrics and log events from the controller's observations."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass

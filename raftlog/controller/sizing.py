@@ -8,8 +8,6 @@ Ray's autoscaler never removes a node that runs a broker. In a worker group that
 the group's minimum number of nodes therefore get brokers (:func:`eligible_nodes`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass

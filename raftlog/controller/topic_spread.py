@@ -5,8 +5,6 @@ This module lets it choose a partition of the topic in which the two brokers dif
 the sum of the squared counts per topic and broker by the largest amount.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

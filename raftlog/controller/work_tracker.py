@@ -6,8 +6,6 @@ factor changes, and when the previous plan has been carried out. Other changes w
 with the number of partitions, so that planning uses only a small share of a core.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

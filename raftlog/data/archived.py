@@ -3,8 +3,6 @@
 Several requests are in flight at once, because each takes tens of milliseconds regardless of its size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -18,7 +18,7 @@ is pickled by value and its functions for workers use only Ray, because a functi
 without raftlog.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The functions here are pickled by value, with their annotations.
 
 import sys
 import weakref

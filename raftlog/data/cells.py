@@ -5,8 +5,6 @@ Python objects is therefore taken apart, down to its numbers, strings and times.
 as it does for ``write_topic``, and :mod:`~raftlog.util.json_values` converts every other type.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Lets ``send_batch`` take a DataFrame of pandas or Polars, or an Arrow table."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any, Final
 

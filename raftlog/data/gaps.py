@@ -8,8 +8,6 @@ gap after the first record, the probe offset below must therefore lie inside the
        |················|------records------|······▲··········gap··········|------records------|
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Final, TypeAlias

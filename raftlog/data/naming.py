@@ -10,8 +10,6 @@ table, unless that table already uses plain names. Such a table keeps its plain 
 read.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ to the record at that place. Otherwise row i belongs to record i, and a result t
 an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple

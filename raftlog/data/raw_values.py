@@ -1,7 +1,5 @@
 """Decides which of the rows that have an ``_error`` are written as their original bytes."""
 
-from __future__ import annotations
-
 import pyarrow.compute as pc
 
 from raftlog.data.naming import ERROR, VALUE, column_for

@@ -4,8 +4,6 @@ Any Ray release may change this API. An unnoticed change could lose or repeat re
 raises an error instead of guessing.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable, Iterable, Iterator

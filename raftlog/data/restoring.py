@@ -7,8 +7,6 @@ A record may also contain a real NaN. To tell the two apart, the read *marks* re
 their mantissa that an ordinary NaN leaves clear. Copies, casts and arithmetic preserve that bit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Final, TypeAlias

@@ -1,7 +1,5 @@
 """Finds the rows that make a conversion of a whole block fail, so that they can become dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.errors import InvalidRecord

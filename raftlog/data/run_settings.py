@@ -17,8 +17,6 @@ No setting stops Ray from combining the blocks of a task's attempts wrongly. ``b
 and an exactly-once write then runs its Dataset again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator

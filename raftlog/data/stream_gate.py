@@ -2,8 +2,6 @@
 progress (``raftlog.client.work.gate``).
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate

@@ -1,7 +1,5 @@
 """Controls what Ray Data logs while it executes the micro-batches of ``raftlog.stream``."""
 
-from __future__ import annotations
-
 import logging
 import weakref
 from typing import Any, ClassVar

@@ -11,8 +11,6 @@ how Ray runs a stream's batches, and all Datasets derived from them. These runs:
 - write only warnings and errors to Ray Data's log files, which Ray does not rotate.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

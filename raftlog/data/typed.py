@@ -5,8 +5,6 @@ the reason in ``_error`` and its raw bytes in ``_value``. If only one column can
 keeps its other fields. A tombstone has null in all of these columns.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence

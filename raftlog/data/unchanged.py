@@ -4,7 +4,7 @@ A column cannot hold every JSON value exactly. An integer among fractions become
 list of pairs, and an object gets the keys of the other records as nulls.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # Some types here cannot be evaluated at run time.
 
 import json
 from contextlib import suppress

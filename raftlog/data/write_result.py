@@ -1,7 +1,5 @@
 """The result of writing a Dataset to a topic or a table."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

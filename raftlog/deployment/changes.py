@@ -2,8 +2,6 @@
 ``decide.py``.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from msgspec.structs import replace

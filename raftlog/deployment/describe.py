@@ -1,7 +1,5 @@
 """Builds the status and the metrics of deployments from their declarations, jobs and groups."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ Left out are ``.git``, ``.env``, ``__pycache__``, virtual environments, and what
 lists. The ``.gitignore`` files of the enclosing repository count too, as they do for Git.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

@@ -4,8 +4,6 @@ A deploy must not blame a version for a record that was already failing, or the 
 the record could never be deployed. This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

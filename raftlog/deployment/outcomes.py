@@ -1,7 +1,5 @@
 """Puts the outcome of a deploy into words, for the commands and for ``DeployFailed``."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from raftlog.deployment.status import DeploymentStatus, DeployPoint, DeployTicket, VersionStatus

@@ -7,8 +7,6 @@ has succeeded and whether a deployment is "stalled". A loop that the user has wr
 and is not checked. This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The supervisor's loop, which compares the declarations with Ray's jobs and carries out the decisions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Reads and writes the declarations of deployments in the cluster's metadata."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Each consumer group of the new version must show progress, and none may replace 
 the deploy has failed, ``decide.py`` decides whether to go back to the old version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -77,8 +77,6 @@ that handlers share, ``errors`` and ``session``, ``entities`` and ``produce_requ
 ``partial_frame``.
 """
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 
 from raftlog.errors import ConfigError

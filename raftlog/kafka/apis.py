@@ -2,8 +2,6 @@
 it.
 """
 
-from __future__ import annotations
-
 import io
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field

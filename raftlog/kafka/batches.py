@@ -6,8 +6,6 @@ clients. The Go client segmentio/kafka-go panics if it receives two empty batche
 start of the partition if a response has only empty batches.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final

@@ -2,8 +2,6 @@
 raftlog does not need.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

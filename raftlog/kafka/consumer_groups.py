@@ -15,8 +15,6 @@ client differs in three ways, which this module translates:
 A Kafka client can also be a static member, whose partitions stay reserved while it restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from functools import partial

@@ -4,8 +4,6 @@ A group id or transactional id hashes to a partition of an internal topic, and t
 coordinator. Clients ask any broker for the coordinator, and then send their requests directly to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager

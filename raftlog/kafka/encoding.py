@@ -5,8 +5,6 @@ Newer versions of each message are *flexible* (KIP-482). Their lengths are unsig
 so that 0 means null, and each structure ends with a count of tagged fields, which is 0 if there are none.
 """
 
-from __future__ import annotations
-
 import struct
 from functools import lru_cache
 from typing import Final

@@ -4,8 +4,6 @@
 all fields of the newest version, and :func:`response_to` omits those that the requested version lacks.
 """
 
-from __future__ import annotations
-
 import datetime
 import io
 import types

@@ -1,7 +1,5 @@
 """Maps raftlog's errors to Kafka's error codes."""
 
-from __future__ import annotations
-
 from dataclasses import fields
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The settings of share groups, which are set per group instead of per member (KIP-932, KIP-1240)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from datetime import timedelta

@@ -2,8 +2,6 @@
 that list, describe and delete groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

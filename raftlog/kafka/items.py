@@ -2,8 +2,6 @@
 independently.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Hashable, Iterable, Sequence

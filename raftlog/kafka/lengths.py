@@ -9,8 +9,6 @@ The check skips over the fields of a request without decoding them. Because it r
 code is generated from the schema, in the way that dataclasses generate their methods.
 """
 
-from __future__ import annotations
-
 import struct
 import types
 import typing

@@ -8,8 +8,6 @@ Metadata responses are encoded by hand, because ``kio`` takes half a second for 
 clients refresh their metadata after each leader change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Collection, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Handlers for ListOffsets, and for OffsetForLeaderEpoch, with which consumers detect log truncation."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import defaultdict

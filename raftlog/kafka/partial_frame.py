@@ -1,7 +1,5 @@
 """Buffers a request that has only partly arrived."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.net.frames import GROWTH_BYTES, INBOX_BYTES, Buffer

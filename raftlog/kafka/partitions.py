@@ -1,7 +1,5 @@
 """Finds the replica that a Kafka request refers to, by topic name or, in newer versions, by topic id."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from kio.schema.errors import ErrorCode

@@ -4,8 +4,6 @@ A client that may not describe a topic must not learn whether it exists. Permiss
 before the topic is looked up. As in Kafka, topic ids are not secret: an unknown id gets UNKNOWN_TOPIC_ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import repeat
 from typing import Any, Final

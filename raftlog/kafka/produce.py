@@ -13,8 +13,6 @@ If a compacted topic rejects a batch, the response lists the records without a k
 Clients can then tell them apart from the valid records in the same batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import struct

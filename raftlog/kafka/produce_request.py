@@ -10,8 +10,6 @@ Flexible versions encode the lengths differently, and end each structure with ta
 :mod:`raftlog.kafka.encoding`). Produce defines no tagged fields, so all of them are skipped.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 from uuid import UUID

@@ -2,8 +2,6 @@
 partition.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Any, Final
 from weakref import WeakKeyDictionary

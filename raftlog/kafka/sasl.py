@@ -6,8 +6,6 @@ headers. A client may re-authenticate on the same connection, as the same user, 
 response has been sent.
 """
 
-from __future__ import annotations
-
 import datetime
 from typing import Any
 

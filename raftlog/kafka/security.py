@@ -3,8 +3,6 @@
 Each broker answers queries from its own metadata. Changes go to the leader of the metadata group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import Counter, defaultdict

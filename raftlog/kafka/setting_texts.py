@@ -2,8 +2,6 @@
 translated to Kafka's names.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -2,8 +2,6 @@
 groups, under Kafka's names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import Counter

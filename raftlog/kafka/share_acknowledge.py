@@ -4,8 +4,6 @@ A request has ranges of offsets, each with either one acknowledgement type for t
 offset. The acknowledgements of a partition are applied atomically. ShareFetch may carry acknowledgements too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from datetime import timedelta

@@ -9,8 +9,6 @@ A request waits until there are records, the client's wait time expires, or anot
 connection. It may also carry acknowledgements, which are applied before the member gets new records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from bisect import bisect_left, bisect_right

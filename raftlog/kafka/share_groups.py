@@ -5,8 +5,6 @@ A share group is a raftlog task queue, which native workers may use at the same 
 long as it has a member, or some partition stores queue state for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

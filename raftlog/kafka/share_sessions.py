@@ -6,8 +6,6 @@ records are then released to other members. A session belongs to the user who op
 sends the same member id does not find it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Each topic in a request succeeds or fails independently. Clients send DeleteReco
 leaders, and may send the other requests to any broker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final

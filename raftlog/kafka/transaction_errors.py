@@ -18,8 +18,6 @@ a new epoch (KIP-360). The coordinator cannot use INVALID_TXN_STATE for that, be
 Java client treat it as fatal.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

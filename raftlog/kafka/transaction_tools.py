@@ -2,8 +2,6 @@
 WriteTxnMarkers, with which ``kafka-transactions.sh abort`` ends a hanging transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 from collections.abc import Iterable

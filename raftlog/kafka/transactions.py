@@ -14,8 +14,6 @@ Kafka clients use one of two transaction protocols, which the versions of their 
 transaction.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping

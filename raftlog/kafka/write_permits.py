@@ -5,8 +5,6 @@ whenever either changes. Denials are not cached, so that each denial reaches the
 cached either: the replica is looked up for each batch, and checks by itself that it is the leader.
 """
 
-from __future__ import annotations
-
 from raftlog.errors import PermissionDenied
 from raftlog.kafka.partitions import find_topic_id
 from raftlog.kafka.permissions import topic_denial

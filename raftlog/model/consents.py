@@ -4,8 +4,6 @@ A consent names a topic's id, a partition and a closed range, so it never covers
 (start, end) pair of offsets, with an exclusive end. In an internal topic, it is a pair of log indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final

@@ -7,8 +7,6 @@ enough because each guess costs a lookup.
 One hash yields the checksums of several consecutive offsets, which makes the ids of a batch cheap.
 """
 
-from __future__ import annotations
-
 from hashlib import shake_128
 from typing import Final
 

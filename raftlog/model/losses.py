@@ -5,8 +5,6 @@ table. Other problems describe a present condition. They are never stored, so th
 report when the condition ends.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

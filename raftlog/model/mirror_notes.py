@@ -5,8 +5,6 @@ group commits the destination's offset after the last copied record. The metadat
 which describes the mirror's progress in Kafka.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Final, TypeAlias
 

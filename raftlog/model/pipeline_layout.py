@@ -6,8 +6,6 @@ pipeline's own name as its group. Permissions, deletions and rewinds all rely on
 module builds or parses them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final, NamedTuple, Self
 

@@ -2,8 +2,6 @@
 definition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import Any, Final
 

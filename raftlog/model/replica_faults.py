@@ -2,8 +2,6 @@
 definitions.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, Self
 
 from raftlog.errors import RaftlogError

@@ -1,7 +1,5 @@
 """What the metadata records about a topic that was copied from the archive, or is being copied."""
 
-from __future__ import annotations
-
 import msgspec
 
 

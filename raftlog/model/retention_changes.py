@@ -1,7 +1,5 @@
 """Finds the changes to a topic's settings that delete records."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

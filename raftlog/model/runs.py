@@ -5,8 +5,6 @@ Most tasks in a queue finish roughly in order, so a few ranges represent million
 between them cost memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import accumulate, chain

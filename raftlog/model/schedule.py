@@ -1,7 +1,5 @@
 """Schedules, which enqueue a task repeatedly. Both requests and the replicated state use this definition."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -2,8 +2,6 @@
 has the whole format.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 PROGRESS_KEY: Final = b"p"

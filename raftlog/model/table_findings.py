@@ -19,8 +19,6 @@ If the topic was restored, ``;former:ID,ID`` at the end has the topic's earlier 
 that is rolled back may store offsets for any of those ids.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple

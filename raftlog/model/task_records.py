@@ -1,7 +1,5 @@
 """The record headers and topic names that brokers and clients use for tasks and their results."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Takes a record's event time from a field of its value, as ``EventTime(timestamp="at")`` does."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, datetime, timedelta
 from math import floor

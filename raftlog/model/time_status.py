@@ -1,7 +1,5 @@
 """What a worker of ``log.process`` reports about event time. Both clients and brokers use this definition."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

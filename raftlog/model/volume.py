@@ -4,8 +4,6 @@ A partition's state machine lists its volumes, and storage holds their files, so
 ``raftlog.storage.volumes`` describes the file format.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

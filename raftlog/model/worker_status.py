@@ -1,7 +1,5 @@
 """What a worker of ``log.process`` reports about itself. Both clients and brokers use this definition."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple, TypeAlias
 
 import msgspec

@@ -5,8 +5,6 @@ describe or administer the cluster do not count. A client can correct this estim
 the field ``activity`` of a metadata request (``raftlog.client.cluster.activity_reporter``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.net import rpc_groups, rpc_processors, rpc_queues, rpc_records, rpc_transactions

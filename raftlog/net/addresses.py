@@ -5,8 +5,6 @@ Packets to such an address are dropped without an error. The event loop would tr
 another, and spend the whole timeout on the first dead one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import random

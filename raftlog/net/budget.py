@@ -1,7 +1,5 @@
 """Limits the total size of the unanswered requests on all connections of a broker."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 REQUEST_BYTES: Final = 1024

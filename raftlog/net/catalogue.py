@@ -1,7 +1,5 @@
 """Lists all requests and one-way messages by API number."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from raftlog.net import (

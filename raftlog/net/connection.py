@@ -1,7 +1,5 @@
 """The client (dialing) side of a connection, which can have any number of requests in flight."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

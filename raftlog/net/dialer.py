@@ -1,7 +1,5 @@
 """Opens connections to the brokers of a cluster, and switches to TLS as soon as the cluster requires it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import replace

@@ -7,8 +7,6 @@ A direct connection is meant for small one-way messages. It has no buffer of its
 kernel's buffer is full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

@@ -5,8 +5,6 @@ listener therefore accepts sockets itself, peeks at the first byte, and then pas
 loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -14,8 +14,6 @@ memory. Otherwise the frame has a buffer of its own, into which its parts were c
 long, received directly.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 from enum import IntEnum

@@ -29,8 +29,6 @@ sender's end uses TLS, so a man in the middle cannot eavesdrop by stripping TLS 
 This module does no I/O and has no clock: it only takes and returns frame headers.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import random

@@ -7,7 +7,7 @@ Production uses real implementations. With simulated ones, a whole cluster runs 
 time.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `random` would hide the type of that name.
 
 import asyncio
 import random

@@ -4,8 +4,6 @@ A process may be silent for hours and still be working: a C library that holds t
 threads from running. Its kernel still acknowledges TCP packets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import struct

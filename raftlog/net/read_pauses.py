@@ -1,7 +1,5 @@
 """Tracks the reasons why reading from a connection is paused."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

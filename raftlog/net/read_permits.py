@@ -5,8 +5,6 @@ the same record. Records are therefore read for only a few requests at a time, a
 not reading its responses.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable

@@ -7,8 +7,6 @@ as msgpack arrays. New fields are added at the end with defaults, so that messag
 decode.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec

@@ -6,8 +6,6 @@ Each request carries the leader's term and the number of its attempt. Brokers re
 attempt.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from raftlog.net.rpc import Empty, Request, Struct

@@ -3,8 +3,6 @@
 As in ``rpc``, new fields are added at the end.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import msgspec

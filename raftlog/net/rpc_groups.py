@@ -1,7 +1,5 @@
 """The requests and responses of consumer groups and their offsets."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.net.rpc import NO_POINT, POINT_IF_POSSIBLE, Empty, PointWanted, Request, Struct

@@ -1,7 +1,5 @@
 """RPCs that accept losses, and store, find and acknowledge their reports. They go to the metadata leader."""
 
-from __future__ import annotations
-
 from raftlog.model.consents import KnownLoss
 from raftlog.model.losses import Loss
 from raftlog.net.rpc import Empty, Request, Struct

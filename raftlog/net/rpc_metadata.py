@@ -1,7 +1,5 @@
 """The requests that read or change the cluster's metadata, and their responses."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.net.rpc import POINT_IF_POSSIBLE, PointWanted, Request, Struct, WireError

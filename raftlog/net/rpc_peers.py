@@ -1,7 +1,5 @@
 """The one-way messages between brokers: Raft messages, heartbeats and addresses."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Final, Protocol
 
 from raftlog.net.rpc import Struct

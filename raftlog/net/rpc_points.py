@@ -3,8 +3,6 @@
 A *cut* is a snapshot of the cluster in the archive.
 """
 
-from __future__ import annotations
-
 from raftlog.net.rpc import Empty, Request, Struct
 
 

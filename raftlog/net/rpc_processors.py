@@ -1,7 +1,5 @@
 """RPCs that show what consumer groups and the processors of ``log.process`` are doing."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.model.time_status import TimeStatus

@@ -1,7 +1,5 @@
 """The requests that produce and fetch records or look up offsets, and their responses."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.model.volume import Volume

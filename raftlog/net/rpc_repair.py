@@ -4,8 +4,6 @@ They cover damaged log entries and snapshots, and the volume files of compacted 
 fields are added at the end.
 """
 
-from __future__ import annotations
-
 from raftlog.model.volume import Volume
 from raftlog.net.rpc import Request, Struct
 

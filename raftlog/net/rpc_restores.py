@@ -4,8 +4,6 @@ Between BeginRestore and FinishRestore, brokers reject all other reads and write
 well as requests for groups' offsets in them. Every request can be repeated.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.model.restores import Restore

@@ -1,7 +1,5 @@
 """RPCs for task schedules. They go to the leader of the partition that stores a topic's schedules."""
 
-from __future__ import annotations
-
 from raftlog.model.schedule import Schedule
 from raftlog.net.rpc import Empty, Request, Struct
 

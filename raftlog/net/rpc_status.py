@@ -1,7 +1,5 @@
 """The request for a broker's status, and the rows of its response."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

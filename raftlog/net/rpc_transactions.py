@@ -6,8 +6,6 @@ Unless stated otherwise, a request goes to the leader of the ``__transactions`` 
 to retry if the response is lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

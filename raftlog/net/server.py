@@ -5,8 +5,6 @@ decoded and passed to the :class:`Handler` without creating a task. A handler th
 :class:`Reply` and responds later, in any order.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, Protocol, cast

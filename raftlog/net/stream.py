@@ -6,8 +6,6 @@ Frames that are written while received frames are being processed are sent toget
 one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

@@ -25,8 +25,6 @@ asyncio transport, so everything above it (handshake, frames, limits) works as i
   Nothing is retransmitted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections import deque

@@ -1,7 +1,5 @@
 """The client end of a connection that is tunnelled through actor calls. See ``tunnel``."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable

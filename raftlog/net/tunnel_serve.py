@@ -1,7 +1,5 @@
 """The server ends of connections that are tunnelled through actor calls. See ``tunnel``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Polls the consumer of a ``log.process`` worker, and adapts the worker to its place in the group."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

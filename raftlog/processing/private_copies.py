@@ -4,8 +4,6 @@ User code may change what it receives, and may reuse what it has returned. raftl
 object before the next call, or else checks cheaply that no copy was needed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from typing import Any, Final

@@ -5,8 +5,6 @@ The implementations read a consumer group's partitions (``sources.partition_sour
 (``mirror.source``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias

@@ -4,8 +4,6 @@ A regular function is called on a thread, so that it cannot block the client's h
 daemon, so a task that overruns the stop timeout cannot keep the process alive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -2,8 +2,6 @@
 states.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides how many tasks a worker holds when its calls run concurrently, and it commits them in batches."""
 
-from __future__ import annotations
-
 from typing import Final
 
 HELD_S: Final = 0.15

@@ -1,7 +1,5 @@
 """The state that all parts of one queue handle share: its settings, its topics, and whether it is open."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

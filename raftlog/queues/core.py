@@ -1,7 +1,5 @@
 """The queue implementation that the blocking and asyncio handles share. It runs on one event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

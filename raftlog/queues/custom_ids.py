@@ -7,8 +7,6 @@ first. With the same request, the leader of partition 0 reserves the id for the 
 clients cannot write it to different partitions at the same time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

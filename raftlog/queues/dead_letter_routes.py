@@ -4,8 +4,6 @@ Every user who may write dead letters can choose their headers. The headers ther
 topic, and they choose a group only if that group has a position in the source, and so was allowed to read it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ forever for a result from the default group. Using one of those groups instead w
 default group's workers may merely be late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.errors import ConfigError

@@ -1,7 +1,5 @@
 """Validates the arguments of ``put``, and converts tasks and results to and from bytes."""
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ A queue holds no failed task. The task returns to its leader with a delay, and t
 The worker only remembers for how long all its calls have failed.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

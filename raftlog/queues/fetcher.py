@@ -5,8 +5,6 @@ long poll open at every leader, and immediately releases any surplus tasks. A wo
 broker always keeps a request open there as its heartbeat, and tells each new leader which tasks it holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

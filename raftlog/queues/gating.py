@@ -2,8 +2,6 @@
 (``raftlog.client.work.gate``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Closes, releases and constructs the class of ``queue.work`` again, once its calls have only failed."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

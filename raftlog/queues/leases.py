@@ -1,7 +1,5 @@
 """Tracks the tasks that the brokers have leased to one worker."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 from weakref import ref

@@ -1,7 +1,5 @@
 """Looks up the states and results of individual tasks, counts tasks, and cancels them."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

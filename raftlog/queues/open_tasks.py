@@ -9,8 +9,6 @@ thousands of tasks before it settles any. In that case no thread is working on t
 the program has enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from weakref import ref

@@ -1,7 +1,5 @@
 """Writes the records that say how a task has ended: its result, its dead letter, or both."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

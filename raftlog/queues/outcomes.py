@@ -5,8 +5,6 @@ milliseconds, and can carry a small result. Large results and dead letters are w
 instead, so that the outcome and the written records appear together or not at all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Previews of retrying and removing dead letters and tasks. See :mod:`raftlog.client.admin.previews`."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import aclosing
 from dataclasses import dataclass

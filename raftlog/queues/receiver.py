@@ -4,8 +4,6 @@ A *receiver* is a thread or asyncio task that processes tasks. A *chunk* is the 
 process's worker hands to a receiver at one time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Callable, Iterator

@@ -11,8 +11,6 @@ group wrote a result, and to which incarnation of the group's queue it belongs. 
 result per key, so the topic is not compacted, unless it was created by release 1.0.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import OrderedDict

@@ -6,8 +6,6 @@ all other queues. A consumer group reads every record, so a retry is rejected wh
 Groups that the user may not see cannot cause a rejection, but their queues still skip the record.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final, NamedTuple
 

@@ -11,8 +11,6 @@ Python cannot end a thread. If a function is still running after its task has ex
 thread is therefore *abandoned* and replaced. An abandoned thread exits if the function ever returns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

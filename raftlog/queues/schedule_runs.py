@@ -1,7 +1,5 @@
 """Enqueues a schedule's task outside its regular times."""
 
-from __future__ import annotations
-
 from raftlog.client.admin.schedules import ScheduleAdmin
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import OffsetFinder

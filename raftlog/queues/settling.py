@@ -3,8 +3,6 @@
 Any thread may settle a task. It appends the outcome to a deque, which the event loop drains.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ written to the kernel before each task of a chunk starts, on a dedicated connect
 leader then knows exactly which tasks to redeliver.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

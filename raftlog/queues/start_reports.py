@@ -5,8 +5,6 @@ be hanging. The worker therefore reports each start. It does not wait for the re
 tasks long enough that they may already have been redelivered.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from functools import partial

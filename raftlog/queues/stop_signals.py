@@ -8,8 +8,6 @@ signal handlers are restored when the last one returns. In a forked child they a
 because ``multiprocessing`` terminates its pool workers with SIGTERM.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

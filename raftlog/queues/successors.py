@@ -4,8 +4,6 @@ The link is a second result of the failed task, whose value is the id of the suc
 transaction that retries the dead letter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

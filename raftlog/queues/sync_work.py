@@ -4,8 +4,6 @@ The threads are daemons, so a task that overruns the stop timeout cannot keep th
 run on one separate event loop while their threads wait, so they cannot block the client's heartbeats.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextvars
 import inspect

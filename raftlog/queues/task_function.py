@@ -1,7 +1,5 @@
 """Checks the function or class that ``queue.work`` is given, and tells how it must be called."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from annotationlib import ForwardRef

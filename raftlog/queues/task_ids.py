@@ -10,8 +10,6 @@ which this topic may have a record too. The id's timestamp and token tell the tw
 a read of the record, unless this handle has put the task, or has seen its record during an earlier check.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Sequence

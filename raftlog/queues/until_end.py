@@ -5,8 +5,6 @@ queue to be empty, because tasks may keep arriving, or be due next week. Instead
 tasks that precede the end of each partition, and polls their states one after another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing, suppress

@@ -5,8 +5,6 @@ coroutines. ``aio_work`` runs them as asyncio tasks. ``sync_work`` runs them on 
 loop: its methods block instead of suspending.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 from abc import ABC, abstractmethod

@@ -6,8 +6,6 @@ request. If a task takes longer than expected, the tasks queued behind it are re
 need few requests, and a long task does not hold up others while another process is idle.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -57,8 +57,6 @@ An entry is therefore lost only if every replica that acknowledged it has lost i
 has every entry that still exists, and is no longer in doubt.
 """
 
-from __future__ import annotations
-
 from raftlog.raft.config import RecoveredLog
 from raftlog.raft.confstack import ConfStack
 from raftlog.raft.node import NEVER, Node

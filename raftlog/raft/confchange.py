@@ -11,8 +11,6 @@ configuration is committed, the leader appends the entry that leaves it. A new l
 a joint phase does the same.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.errors import ConfigError

@@ -1,7 +1,5 @@
 """The inputs for creating a Raft node: its settings, and the log that storage has recovered."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftlog.errors import ConfigError

@@ -10,8 +10,6 @@ A server uses the latest configuration in its log, committed or not (thesis sect
 than the latest committed one cannot take effect again, and are dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

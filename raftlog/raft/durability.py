@@ -13,8 +13,6 @@ After a truncation at index i, earlier unconfirmed Appends therefore prove durab
 example, sequence 1 proves index 4, and only sequence 3 proves index 5.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from raftlog.raft.types import Message

@@ -20,8 +20,6 @@ vote for another candidate that asks them, because the first one may be unable t
 for another one abandons its own campaign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TypeAlias
 

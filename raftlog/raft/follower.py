@@ -7,8 +7,6 @@ decreases when the log is truncated. The response to an append often has to wait
 response may cover several appends.
 """
 
-from __future__ import annotations
-
 from raftlog.raft import amnesia, quiescence
 from raftlog.raft.log import UNKNOWN_CRC, LogDiverged
 from raftlog.raft.node import Node

@@ -9,8 +9,6 @@ number, which their responses echo. A response to round n confirms all rounds up
 rounds in the same way as log indexes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.raft.node import Node

@@ -2,8 +2,6 @@
 production code does not.
 """
 
-from __future__ import annotations
-
 from raftlog.raft.node import NEVER, Node
 from raftlog.raft.types import TERM_MAX, Role
 

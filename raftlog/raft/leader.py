@@ -5,8 +5,6 @@ every follower once, when the host takes the Ready. All proposals between two Re
 per follower, and a new commit index is piggybacked on entries that are due anyway.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from raftlog.raft import heartbeats, quiescence, transfer

@@ -12,8 +12,6 @@
     durable. Only entries above `commit` may be truncated.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 

@@ -20,8 +20,6 @@ the next leader's process. For this reason, the hosts of quiesced groups periodi
 record the time.
 """
 
-from __future__ import annotations
-
 
 class LogTime:
     """This replica's view of log time, the replicated clock by which things expire.

@@ -15,7 +15,7 @@ it::
 Nothing here reads a clock: ``now_ms`` is the time of the last input that carried one.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `random` would hide the type of that name.
 
 import random
 from collections import deque

@@ -15,8 +15,6 @@
 Names and transitions are those of etcd's tracker.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from enum import Enum
 from typing import Final

@@ -1,7 +1,5 @@
 """Appends entries to a leader's log: proposals, configuration changes, and the leader's own entries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.errors import Busy, NotLeader

@@ -33,8 +33,6 @@ connection broke (``RawNode.peer_lost``). If the quiescing heartbeat itself is l
 expires and its pre-vote wakes the leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftlog.raft.node import Node

@@ -4,8 +4,6 @@ In a joint configuration, a decision needs a majority of each half (thesis secti
 therefore the lower of the two halves' indexes, and an election is won only if it is won in both halves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from enum import Enum
 from itertools import repeat

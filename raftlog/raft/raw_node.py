@@ -15,8 +15,6 @@ AssertionError (most importantly :class:`~raftlog.raft.log.LogDiverged`) means t
 and the replica must halt.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final

@@ -5,8 +5,6 @@ than an election timeout, the leader aborts it and resumes, unless the follower 
 campaign.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -5,8 +5,6 @@ implementation. A node id is a *replica id*, which the metadata group assigns an
 (0 means "none"). The ``to`` field of a message is therefore enough to find its group.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 from typing import Final, NewType, TypeAlias
 

@@ -1,7 +1,5 @@
 """Imports numpy and pyarrow for the other modules, and says what to install if they are missing."""
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 from raftlog.errors import ConfigError

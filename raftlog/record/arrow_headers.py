@@ -9,8 +9,6 @@ are zigzag varints)::
 Source: Kafka's documentation, "Record Header".
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import pyarrow.compute as pc

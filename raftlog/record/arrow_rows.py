@@ -7,8 +7,6 @@ Otherwise Arrow concatenates the records field by field. ``rows`` describes the 
 Importing this module imports numpy and pyarrow (the extra ``raftlog[data]``).
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from functools import lru_cache

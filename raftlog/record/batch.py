@@ -15,8 +15,6 @@ Attributes: bits 0-2 compression, 3 timestamp type, 4 transactional, 5 control, 
 Kafka's documentation, "Record Batch"; KIP-98.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from enum import IntEnum

@@ -1,7 +1,5 @@
 """CRC-32C, the checksum of Kafka's record batches and of all of raftlog's files."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from fastcrc import crc32

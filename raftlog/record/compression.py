@@ -16,8 +16,6 @@ Sources: RFC 1952; RFC 8878; ``org.xerial.snappy.SnappyOutputStream``; google/sn
 ``format_description.txt``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import struct
 import threading

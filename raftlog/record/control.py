@@ -13,8 +13,6 @@ delta and the offset delta. Type 0 aborts, and type 1 commits.
 Sources: Kafka's documentation, "Control Batches"; KIP-98, "Control Messages".
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import Final

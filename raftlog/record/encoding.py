@@ -4,8 +4,6 @@ Producers, queues, the outputs of functions, ``regroup`` and the lookups in tabl
 that the same key has the same bytes, and therefore the same partition, wherever it is passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from numbers import Integral
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The timestamps in a batch need not be ascending, because producers set them.
 """
 
-from __future__ import annotations
-
 from raftlog.record.batch import BatchHeader
 from raftlog.record.codec import parse_records
 from raftlog.record.frame import Buffer

@@ -14,8 +14,6 @@ can be repaired from any peer, because the following frame verifies the repaired
 The Raft core, storage, brokers and clients import this module. It does no I/O.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Iterator
 from enum import IntEnum

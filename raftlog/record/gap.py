@@ -17,8 +17,6 @@ clients. All gaps have the same size, and no partition has that many records. Th
 two offsets modulo the gap size is therefore the number of offsets outside gaps.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The encoding of one record in a batch: its fields and their sizes (the record format of KIP-98)."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.errors import CorruptBatch

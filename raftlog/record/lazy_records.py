@@ -4,8 +4,6 @@ A parser goes through one *piece* at a time, and keeps only the fields that it n
 freed while they are still in the processor's cache, which halves the cost of reading.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

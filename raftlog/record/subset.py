@@ -5,8 +5,6 @@ that do not change. The batch still covers the same offsets, with the same produ
 number. Kafka's log cleaner does the same.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -6,8 +6,6 @@ bytes that hold lengths and deltas need checking, and each slice is compared in 
 ``rows`` describe the fields.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.record.layout import NULL, OFFSET_DELTA_WIDTHS, read_varint

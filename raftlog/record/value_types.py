@@ -5,8 +5,6 @@ Consumers and other handles take their value type from their deserializer. ``log
 ``value_deserializer=raftlog.serde.pydantic(Order)`` it is a ``Consumer[Order]``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol, TypeAlias, TypeVar
 

@@ -1,7 +1,5 @@
 """Copies topics from the archive into new topics, which clients cannot use until all copies are complete."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import Final

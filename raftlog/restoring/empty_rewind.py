@@ -8,8 +8,6 @@ The steps cannot be one transaction. The rewind therefore first checks that it m
 the offsets until it has finished (see :mod:`raftlog.processing.stored_state.rewind_marker`).
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The methods of a Log that restore a topic or a pipeline."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Describes what the restore of a topic does not bring back, and what the user can do about it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import aclosing
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks the output topics that a rewind is asked to empty, and finds the groups that read them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing, suppress

@@ -1,7 +1,5 @@
 """Rewinds a pipeline to a restore point, with the state, internal topics and offsets of all its stages."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import UTC, datetime

@@ -2,8 +2,6 @@
 topic.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial

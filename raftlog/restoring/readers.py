@@ -9,8 +9,6 @@ If the restore point has every record that the topic ever had, all three kinds c
 offsets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field

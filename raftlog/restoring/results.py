@@ -1,7 +1,5 @@
 """Describes what a restore or a rewind has done, or what it would do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeAlias
 

@@ -1,7 +1,5 @@
 """The steps that both kinds of rewind share: to a restore point, and to other offsets with empty state."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.client.admin.stages import reject_stage

@@ -1,7 +1,5 @@
 """Rewinds the offsets of one group or pipeline stage, and the positions in its state, to a restore point."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Wraps the requests with which a restore inspects and changes the running cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from hashlib import sha256
 from typing import Final, Self, TypeVar

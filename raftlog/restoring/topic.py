@@ -1,7 +1,5 @@
 """Restores one topic from a restore point, with its settings and the positions of its readers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final

@@ -2,8 +2,6 @@
 repeats.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raftlog.archive.topics import ArchivedTopics

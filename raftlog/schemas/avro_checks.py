@@ -1,7 +1,5 @@
 """Finds the values that an Avro type allows but its column cannot hold, and the reverse."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from decimal import Decimal
 from functools import partial

@@ -6,8 +6,6 @@ expanded schema doubles in size with each named type that uses the previous one 
 of Avro 1.12, "Binary Encoding".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 

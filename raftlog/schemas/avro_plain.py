@@ -9,8 +9,6 @@ therefore given a plain schema, which has the same encoding:
   branch's index. The plain value of branch 2 is ``{"b2": value}``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from itertools import count

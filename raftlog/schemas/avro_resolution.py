@@ -5,8 +5,6 @@ and a decimal to the reader's scale. fastavro's own resolution cannot be used wi
 (``avro_plain.py``).
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from functools import cache, partial

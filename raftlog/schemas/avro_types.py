@@ -1,7 +1,5 @@
 """Maps Avro types to Arrow column types."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

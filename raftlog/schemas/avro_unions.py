@@ -8,8 +8,6 @@ the name of its branch::
     {"-type": "bytes", "value": "abc"}
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ An Avro value is the concatenation of its fields, so each column is encoded to b
 results. An item that the schema does not allow becomes null, which makes the whole encoded value null.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Writes the schema that a user should declare if a field of JSON has values of several types."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from raftlog.schemas.json_rows import EXACT_MAX

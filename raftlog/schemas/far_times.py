@@ -4,8 +4,6 @@ Such times are ordinary mistakes or placeholders: microseconds in a field of mil
 ``9999-12-31T23:59:59-05:00`` for "forever".
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import pyarrow.compute as pc

@@ -1,7 +1,5 @@
 """Extracts the id of each value's registry schema, from the value's prefix or from a record header."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import pyarrow.compute as pc

@@ -6,8 +6,6 @@ earlier batches of a stream, keeps its type, and the values that do not fit it g
 or other values as strings, unless a table asks for them: :func:`mixed_field` finds such columns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Locates the invalid rows in a batch, given a decoder that rejects the whole batch if any row is invalid."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final, TypeAlias
 

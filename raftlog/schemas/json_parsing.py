@@ -9,8 +9,6 @@ wrong type, with one call for each, and pyarrow parses the rest without them. Ot
 bad dates, are found by searching (``invalid_rows.py``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import cached_property, partial

@@ -4,8 +4,6 @@ This slow path handles the values that pyarrow rejects. It defines what a schema
 is only an optimization.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Sequence

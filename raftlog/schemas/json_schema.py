@@ -1,7 +1,5 @@
 """Converts JSON values to columns, and columns to JSON values."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Sequence

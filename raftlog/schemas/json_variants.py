@@ -5,8 +5,6 @@ Many subschemas can describe one value: those of ``allOf`` and ``$ref`` always a
 of them declares gets an optional column, unless it is already within a column of JSON text.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Encodes each row as a JSON string with vectorized operations, without creating a Python object per row."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone

@@ -4,8 +4,6 @@ A *part* is a column, a field of a struct, or the items of a list or map. A path
 that have a check or a conversion are visited, so the other parts cost nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, TypeAlias
 

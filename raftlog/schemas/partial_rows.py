@@ -3,8 +3,6 @@
 Such a row keeps its other fields, so a program that does not use the incomplete ones is not affected.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable

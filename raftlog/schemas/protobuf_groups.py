@@ -6,8 +6,6 @@ column, so it is reported. Both take a pass over each value in Python, which onl
 encodings are those of Protocol Buffers' guide "Encoding".
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

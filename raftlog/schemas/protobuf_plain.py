@@ -10,8 +10,6 @@ message*, which has only numbers, strings, bytes and nested messages:
 - A group is a message, which is the only change to the encoding (see ``protobuf_groups.py``).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

@@ -4,8 +4,6 @@ The valid ranges are those that ``timestamp.proto``, ``duration.proto``, ``date.
 ``timeofday.proto`` state, except that times and durations may be as large as their columns allow.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple

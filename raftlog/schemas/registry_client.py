@@ -4,8 +4,6 @@ The client comes from ``confluent-kafka``. It supports logins, tokens and certif
 results.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable

@@ -7,8 +7,6 @@ Most values add nothing new either. msgspec detects that quickly, using a type t
 shape already covers, so only the remaining values are examined in Python.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field

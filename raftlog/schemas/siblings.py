@@ -5,8 +5,6 @@ fractions if ``price`` holds integers, and ``price__text`` takes everything else
 these columns is not null. An *alias* replaces the name of a field if a table cannot have that name.
 """
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Iterator

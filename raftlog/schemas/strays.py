@@ -10,8 +10,6 @@ A struct field becomes a map if its objects have too many keys. An object that w
 treated as a second type too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Describes which columns a table format allows, so that inferred columns can be chosen to suit it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The interface that every kind of schema implements, and helpers for implementing it."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from typing import NamedTuple

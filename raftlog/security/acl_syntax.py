@@ -4,8 +4,6 @@ The same words are the arguments of ``raftlog acls`` and of :meth:`raftlog.Log.a
 what was probably meant.
 """
 
-from __future__ import annotations
-
 import difflib
 import ipaddress
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -3,8 +3,6 @@
 The enum values are those of the Kafka protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import IntEnum
 from itertools import chain

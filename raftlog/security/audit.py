@@ -4,8 +4,6 @@ A repeated event is logged when it first occurs, and then once a minute with the
 docs/operate/security.md shows the log lines, and docs/operate/monitor.md lists their event names.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

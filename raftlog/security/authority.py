@@ -8,8 +8,6 @@ P-256 and SHA-256 are used because old Java and OpenSSL releases support them. I
 few tenths of a second, so import it only where it is needed.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta

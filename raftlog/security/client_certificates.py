@@ -1,7 +1,5 @@
 """Remembers when the certificates of a broker's clients expire, so that the health check can warn of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta

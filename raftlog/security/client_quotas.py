@@ -9,8 +9,6 @@ A bucket stores the time at which all usage so far is paid off at the quota's ra
 not cover therefore carries over to the next request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The credentials with which a native client logs in."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 

@@ -5,8 +5,6 @@ From then on, :class:`Authenticator` monitors whether the login is still valid. 
 its user is dropped or gets a new password, and within CHECK_S after its token expires.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import math

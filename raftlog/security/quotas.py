@@ -1,7 +1,5 @@
 """The limits that a quota can set, under their Kafka names."""
 
-from __future__ import annotations
-
 import difflib
 import math
 from collections.abc import Mapping

@@ -2,8 +2,6 @@
 only a few items.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 HEAVY_USER_THRESHOLD: Final = 10

@@ -14,8 +14,6 @@ so a library that applies it would derive different keys for some passwords. The
 from :mod:`hashlib` and :mod:`hmac`.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -4,8 +4,6 @@ They are part of the replicated metadata, so changes take effect immediately on 
 settings, such as certificate files, are in ``raftlog.config.BrokerConfig``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, ClassVar, Literal, TypeAlias
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Users, and the identity of a connection's client."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

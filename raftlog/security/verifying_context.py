@@ -1,7 +1,5 @@
 """Creates the SSL contexts with which raftlog verifies servers."""
 
-from __future__ import annotations
-
 import ssl
 
 

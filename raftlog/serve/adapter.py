@@ -4,8 +4,6 @@ Serve uses the adapter from two sides. Callers enqueue tasks, query their status
 with ``@task_consumer`` registers its handlers and starts a consumer in each replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import threading

@@ -5,8 +5,6 @@ runs on the thread that received its task, and ``async`` handlers run on the rep
 in version 1 on a separate one. Neither can block the client's heartbeats.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -9,8 +9,6 @@ The value also has ``"version": 2``, which says that the task and its result kee
 without that entry, from release 1.x or from a program outside Serve, is plain JSON, and so is its result.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The settings accepted in a task processor's ``adapter_config``."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 from pydantic import Field

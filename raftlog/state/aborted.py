@@ -18,8 +18,6 @@ them. Its range has no marker, and ends at the first lost offset. The lost offse
 ``ANY_PRODUCER_ID``. They may become readable again, and the outcome of their transactions is then unknown.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ changes. A changed command gets a new version, and leaders propose it only when 
 guarantees that every replica supports it.
 """
 
-from __future__ import annotations
-
 from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec

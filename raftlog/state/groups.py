@@ -26,8 +26,6 @@ The groups of raftlog's own processors and pipelines are in ``kept``. Their offs
 topics exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import IntEnum
 from typing import ClassVar, Final, TypeAlias

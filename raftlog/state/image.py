@@ -6,8 +6,6 @@ configuration towards the wanted one. A replica that is no longer wanted stays i
 also left the configuration. Only then may its broker delete it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, TypeAlias
 

@@ -2,8 +2,6 @@
 ``model/losses.py``).
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace

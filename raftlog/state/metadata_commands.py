@@ -3,8 +3,6 @@
 Their type numbers and layouts are stored on disk and must never change (see ``raftlog.state.command``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final, TypeAlias
 

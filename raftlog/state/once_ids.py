@@ -16,8 +16,6 @@ version cannot have received an id's records. This takes one entry for each vers
 every id.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

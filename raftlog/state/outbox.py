@@ -5,8 +5,6 @@ one idempotent producer, the *writer*. The results topic can therefore drop the 
 the same result (``raftlog/broker/queues/result_writer.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, TypeAlias
 

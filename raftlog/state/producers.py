@@ -27,8 +27,6 @@ All state here is immutable, so copying all producers is a shallow copy of one d
 100,000 producers.
 """
 
-from __future__ import annotations
-
 import struct
 from enum import IntEnum
 from typing import Final, NamedTuple, NoReturn

@@ -20,8 +20,6 @@ or to ask about them. It protects those tasks from retention until workers arriv
 the workers turn out to have another group, unless tasks have been cancelled in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 

@@ -12,8 +12,6 @@ The state machine does not decide when a schedule is due, because that depends o
 (``raftlog/broker/queues/occurrences.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, TypeAlias
 

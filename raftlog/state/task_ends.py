@@ -10,8 +10,6 @@ added during the period are left out, because their own timestamps are an equall
 ended.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Detects which topics and partitions have changed between two versions of the metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import compress, count
 from operator import is_not

@@ -30,8 +30,6 @@ the id moves to a compact table (``once_ids``), where it stays until it expires.
 ``raftlog.broker.coordinators.once_coordinator``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple, TypeAlias

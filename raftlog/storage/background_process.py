@@ -5,8 +5,6 @@ when the pipe closes, so it never outlives the broker, however the broker ends. 
 through the child's standard output.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

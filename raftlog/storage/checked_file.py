@@ -8,8 +8,6 @@ Layout (big endian)::
 ``length`` is the size of the body. ``crc`` is the CRC-32C of the first 16 bytes and the body.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

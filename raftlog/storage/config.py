@@ -2,8 +2,6 @@
 broker's storage.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 
 import msgspec

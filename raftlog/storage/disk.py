@@ -22,7 +22,7 @@ Two failures are not errors. A page that the device cannot read is returned as f
 memory (:mod:`raftlog.storage.disk_watchdog`). Only ``begin_commit`` reports such a shortage at once.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `list` would hide the type of that name.
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol

@@ -9,8 +9,6 @@ released when the device is full, and allocated again once enough space is free.
 accept records again.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from math import inf

@@ -8,8 +8,6 @@ over then only moves the problem. A broker whose problem returns therefore leads
 while, so that the leaders stay where they are once every broker has had its turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable

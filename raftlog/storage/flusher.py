@@ -11,8 +11,6 @@ is readable again, or when a repair has rewritten it from a verified copy. If ne
 continues in a new segment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left, insort

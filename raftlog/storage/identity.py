@@ -5,8 +5,6 @@ The file ``IDENTITY`` is written when a broker joins, and again whenever its inc
 or the addresses that it knows change. The file holds the cluster's secret, so only its owner may read it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

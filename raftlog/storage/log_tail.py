@@ -9,8 +9,6 @@ numeric ones are arrays, which use a fifth of the memory of a list::
       positions   position of each entry in its segment file
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left, bisect_right
 

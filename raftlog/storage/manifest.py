@@ -4,8 +4,6 @@ A replica that is in the manifest but has no data is *lost*. Its term and vote a
 vote under that id again.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

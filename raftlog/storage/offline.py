@@ -3,8 +3,6 @@
 ``raftlog recover`` uses this to inspect a directory before it does anything irreversible.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from typing import NamedTuple

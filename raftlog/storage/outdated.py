@@ -4,8 +4,6 @@ Other brokers detect such a copy (:mod:`raftlog.broker.replication.old_copies`).
 of the cluster even while those brokers are away. Only ``raftlog recover`` removes it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.errors import DamagedData

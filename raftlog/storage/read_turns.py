@@ -10,8 +10,6 @@ therefore built one after another, and few unfinished ones take memory. A respon
 has a queue and a budget of its own, so a reader at the end of a log does not wait for readers that catch up.
 """
 
-from __future__ import annotations
-
 from itertools import count
 from typing import Final
 

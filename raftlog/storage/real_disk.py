@@ -13,7 +13,7 @@ A small thread pool handles background writes and directory operations. Blocking
 own, so that a broker whose reads hang still works as a follower.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `list` would hide the type of that name.
 
 import asyncio
 import contextlib

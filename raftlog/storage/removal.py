@@ -8,8 +8,6 @@ A thread takes these steps, because they last minutes for a large topic. Until t
 keeps the space allocated. After a crash, the kernel or the file system's recovery therefore frees it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

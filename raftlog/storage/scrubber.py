@@ -9,8 +9,6 @@ A pass begins every three days, and is paced to take at most two. Two checks of 
 a week apart. The file ``SCRUB`` stores the progress, so that a pass resumes after a restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator

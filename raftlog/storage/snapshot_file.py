@@ -5,8 +5,6 @@ A snapshot file holds everything that a log needs in order to start after it. Th
 sent to a follower that is too far behind.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

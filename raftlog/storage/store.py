@@ -4,8 +4,6 @@
 operations are methods of :class:`ReplicaLog`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable

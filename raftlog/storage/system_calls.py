@@ -5,8 +5,6 @@ file or folder that is kept always raises StorageFailed, whatever the cause. A c
 file descriptors or memory is safe to repeat, and so is one that raises UnreadablePage.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

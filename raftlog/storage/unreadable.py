@@ -10,8 +10,6 @@ about to give up data therefore checks :func:`unreadable_ranges` first, and fill
 :func:`read_with_filler` takes the system call as an argument, so that the simulated disk runs the same code.
 """
 
-from __future__ import annotations
-
 import errno
 import mmap
 from collections.abc import Callable

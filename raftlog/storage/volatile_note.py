@@ -5,8 +5,6 @@ worst. Containers in a Kubernetes pod keep the folder across restarts. Docker cr
 container starts. systemd may empty it when a user logs out, unless that is a system user (``RemoveIPC``).
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

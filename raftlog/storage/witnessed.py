@@ -6,8 +6,6 @@ copies usable, because they could elect a second leader in a term that they have
 ``raftlog recover`` does.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -6,8 +6,6 @@ Some have tags for topics, groups and partitions, as long as that does not creat
 ``series_limit.py``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import Enum
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ sample that is spread evenly over all events, so the cost of measuring does not 
 events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import Final

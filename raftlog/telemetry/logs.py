@@ -8,8 +8,6 @@ is logged per record. Depending on the format, a line looks like one of these::
     {"time": "2026-03-01T12:00:00.123Z", "level": "info", …, "event": "leader_won", "broker": 2, …}
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import logging.handlers

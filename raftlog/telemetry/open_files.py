@@ -1,7 +1,5 @@
 """Counts the open files of this process."""
 
-from __future__ import annotations
-
 import errno
 import os
 import resource

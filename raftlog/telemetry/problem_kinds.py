@@ -4,8 +4,6 @@ To add a kind, add a line to :data:`PROBLEM_KINDS`, and run ``python -m tools.re
 ``raftlog_health_problems`` then has a series for the kind, and the general rule fires for it.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 GENERAL_ALERT: Final = "RaftlogHealthProblem"

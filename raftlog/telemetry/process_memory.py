@@ -1,7 +1,5 @@
 """Measures the memory use of this process."""
 
-from __future__ import annotations
-
 import os
 import resource
 import sys

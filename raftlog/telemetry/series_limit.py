@@ -1,7 +1,5 @@
 """Limits the number of time series of each metric, by merging series."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from raftlog.telemetry.catalogue import AGGREGATED_TAG, Metric, Sample

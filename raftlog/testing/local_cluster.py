@@ -4,8 +4,6 @@ The brokers are the production ones, with real disks and real loopback sockets, 
 one background thread. The cluster starts in a fraction of a second and leaves nothing behind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

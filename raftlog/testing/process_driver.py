@@ -1,7 +1,5 @@
 """Runs what ``log.process`` takes in a test, without brokers, threads or waiting."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The delays before a failed call of a user's function is repeated, which workers and brokers share."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Final
 

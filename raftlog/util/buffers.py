@@ -1,7 +1,5 @@
 """Allocates uninitialised buffers for data that is about to be read from a socket or a file."""
 
-from __future__ import annotations
-
 import ctypes
 
 _allocate = ctypes.pythonapi.PyByteArray_FromStringAndSize

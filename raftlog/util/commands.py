@@ -10,8 +10,6 @@ error. Where nothing fills it in, as in a response to a Kafka client, the user s
 ``tests/style/test_suggested_commands.py`` rejects commands that are written out elsewhere.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Measures how long a thread has waited for a CPU, to tell a busy machine from a slow device."""
 
-from __future__ import annotations
-
 import os
 from typing import Final
 

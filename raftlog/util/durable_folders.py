@@ -3,8 +3,6 @@
 A new name is durable only once the folder that holds it has been synced (fsync(2)).
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

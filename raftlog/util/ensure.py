@@ -1,7 +1,5 @@
 """Assertions that stay enabled under ``python -O``."""
 
-from __future__ import annotations
-
 
 def ensure(condition: object, *details: object) -> None:
     """Raise AssertionError if a condition that the following code relies on does not hold.

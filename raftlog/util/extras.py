@@ -1,7 +1,5 @@
 """Turns the ImportError for a missing optional package into an error that names the extra to install."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

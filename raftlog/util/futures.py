@@ -1,7 +1,5 @@
 """Completes futures that may already be done, usually because their waiter was cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

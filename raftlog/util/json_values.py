@@ -5,8 +5,6 @@ the scalars and times of NumPy and pandas. It recognizes them by their attribute
 libraries. A value that JSON cannot represent raises an error that names its field.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Validates topic names and parses broker addresses. This module is cheap to import."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any, Final

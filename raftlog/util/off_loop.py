@@ -1,7 +1,5 @@
 """Runs blocking work off the event loop, for as long as the process has threads for it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import threading

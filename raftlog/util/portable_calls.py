@@ -1,7 +1,5 @@
 """Wrappers for Linux-only system calls, with fallbacks for macOS. They raise OSError on failure."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Finds the raylets (Ray's per-node processes) that run on this machine, without importing Ray."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -4,8 +4,6 @@
 :meth:`Filter.may_match` checks a whole batch at once, so most batches need not be decoded.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

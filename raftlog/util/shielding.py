@@ -1,7 +1,5 @@
 """Lets a caller stop waiting for a future without cancelling it."""
 
-from __future__ import annotations
-
 import asyncio
 
 

@@ -1,7 +1,5 @@
 """Detects whether code runs on behalf of a signal handler, for which Python has no function."""
 
-from __future__ import annotations
-
 import inspect
 import signal
 import sys

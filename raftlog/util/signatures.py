@@ -1,7 +1,5 @@
 """Reads the signatures of users' functions."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Runs a coroutine with hooks around each of its steps, for measuring its time on the event loop."""
 
-from __future__ import annotations
-
 import types
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any

@@ -4,8 +4,6 @@ A time without a zone is UTC, as in Kafka's tools. Deletions and restores requir
 of a few hours would destroy data there.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """A sum that does not count its unknown terms as zero."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ Work is counted instead of timed, so that a simulated run repeats. One unit of *
 microsecond.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from heapq import heappop, heappush

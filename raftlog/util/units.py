@@ -5,8 +5,6 @@ the setting or argument that receives it. Every formatted value can be parsed ag
 import.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 from typing import Any, Final, Literal, TypeAlias

@@ -8,8 +8,6 @@ No other module may quote for a shell or display a user-supplied address
 (``tests/style/test_shown_texts.py``).
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shlex

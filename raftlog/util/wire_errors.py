@@ -1,7 +1,5 @@
 """Converts errors to the form in which they cross a connection or a pipe, and back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.errors import RaftlogError

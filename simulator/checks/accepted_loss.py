@@ -6,8 +6,6 @@ damage is a flipped bit, a bad sector, or a read error that ends after the conse
 outside the accepted ranges must then reach a group and a queue, and no aborted record may.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

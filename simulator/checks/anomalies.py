@@ -1,7 +1,5 @@
 """The kinds of anomalies that the checker finds. ``checker`` describes each of them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum
 

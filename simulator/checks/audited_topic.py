@@ -1,7 +1,5 @@
 """A topic with one partition, for checks that must know exactly which records have reached its readers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Collection, Coroutine

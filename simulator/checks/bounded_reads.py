@@ -4,8 +4,6 @@ A bounded read must return every record that was committed before it began, or r
 member may leave partitions to other members that are alive.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress

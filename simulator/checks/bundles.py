@@ -1,7 +1,5 @@
 """Lets the simulator's checks see the volumes inside bundles, without simulated requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace

@@ -38,8 +38,6 @@ Transactions of several producers may interleave within a partition. Write cycle
 ``writes_interleave`` omits the edges between writes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence

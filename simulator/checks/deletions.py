@@ -1,7 +1,5 @@
 """Checks that deleting records or a topic leaves nothing stuck, and nothing half done."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

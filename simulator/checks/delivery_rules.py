@@ -5,8 +5,6 @@ commit after processing. *At most once*: no record was processed twice, because 
 processing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from simulator.checks.anomalies import Anomaly, Kind, show

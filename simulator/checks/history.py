@@ -4,8 +4,6 @@ Every value is sent only once, so a value identifies its send. A *place* is a pa
 ``"work/0"``. Times are in seconds of the simulated event loop.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import TypeAlias

@@ -4,8 +4,6 @@ The nemesis ends its faults after a few seconds, so a client that merely waits f
 runs on the healed cluster, and keeps one fault on a partition's leader until the clients have finished.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine

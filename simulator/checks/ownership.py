@@ -7,8 +7,6 @@ assign the partition earlier, two members consume it. The clients cannot notice 
 both sides.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from raftlog.broker.coordinators.group_replica import GroupReplica

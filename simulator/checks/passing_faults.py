@@ -7,8 +7,6 @@ has ended, every committed record must reach a group and a queue, and no aborted
 also be readable after a restart of all brokers and a compaction.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

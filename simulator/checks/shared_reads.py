@@ -5,8 +5,6 @@ only if that member was running at some time since the read began. ``bounded_rea
 rule.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Callable, Iterator

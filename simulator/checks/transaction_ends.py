@@ -6,8 +6,6 @@ reopened the transaction in a partition, nothing would end it, and read_committe
 there until the producer's next abort.
 """
 
-from __future__ import annotations
-
 from raftlog.broker.coordinators.transaction_replica import TransactionReplica
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from simulator.checks.observed_state import GroupKey, Violation

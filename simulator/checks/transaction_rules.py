@@ -5,8 +5,6 @@ A transaction counts as *committed* if its commit was acknowledged to the produc
 consumer has seen any of its records.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise

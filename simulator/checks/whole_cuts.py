@@ -9,8 +9,6 @@ identify the transaction. The check reports:
 - a marker that is in the cut, while the coordinator's decision behind it is not.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, Final, NamedTuple

@@ -4,8 +4,6 @@ Each request takes time. During an outage (``is_away``), requests fail after a d
 still have taken effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import random

@@ -8,7 +8,7 @@ and replacing a file is durable when the call returns, as ``Disk`` requires.
 ``trace`` records every change in order, so that a test can rebuild the disk as it was after any of them.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # The class member `list` would hide the type of that name.
 
 import asyncio
 import errno

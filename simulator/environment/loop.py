@@ -15,8 +15,6 @@ Computation takes no virtual time unless the code calls :meth:`SimLoop.spend`. T
 for that time, and incoming events wait, as they do in a busy process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

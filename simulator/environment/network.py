@@ -17,8 +17,6 @@ power_cut          peers receive nothing until the host is up again (``for_node`
 =================  ====================================================================================
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -5,8 +5,6 @@ offsets in a recreated topic, and it validates a leader epoch only after a seek,
 ``tests/kafka/test_mirror.py`` repeats the main cases with the real client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping

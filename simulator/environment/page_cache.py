@@ -7,8 +7,6 @@ blocks there still count as unwritten. Only truncating the file or using another
 reported once to every file descriptor that was open before it.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from typing import Final

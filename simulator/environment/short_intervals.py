@@ -2,8 +2,6 @@
 run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from types import ModuleType

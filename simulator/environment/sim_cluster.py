@@ -6,8 +6,6 @@ like SIGKILL: what it wrote stays. A *power cut* also loses writes that were not
 boundaries.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Coroutine, Iterable
 from contextlib import suppress

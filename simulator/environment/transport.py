@@ -13,8 +13,6 @@ Network cuts, clogs (long delays) and dead nodes take effect when bytes *arrive*
 at that moment, the bytes arrive after the cut has healed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import deque

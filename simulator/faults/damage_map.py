@@ -10,8 +10,6 @@ Which bytes of a segment belong to which entry is known from the invariant check
 code under test.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Iterator

@@ -5,8 +5,6 @@ This test runs before the other faults, on a separate topic with idle partitions
 when an election became possible, and so could not time it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

@@ -13,8 +13,6 @@ Some responses from transaction coordinators to partition leaders are also delay
 have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, deque

@@ -10,8 +10,6 @@ until it has caught up. Repairable damage may be anywhere, as long as one good c
 (:mod:`simulator.faults.damage_map`).
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

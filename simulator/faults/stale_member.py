@@ -1,7 +1,5 @@
 """A frozen copy of a group member's identity, for sending requests with an outdated epoch."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftlog.client.cluster.coordinators import CommitRequest

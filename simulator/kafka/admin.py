@@ -4,8 +4,6 @@ The client retries each change until a broker confirms it, so the topic must end
 also deletes records from topics that have no transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass, field
 from datetime import timedelta

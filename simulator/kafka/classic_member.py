@@ -8,8 +8,6 @@ member. That starts a generation in which the late commit is rejected.
 Sources: ``ConsumerCoordinator`` and ``AbstractCoordinator`` of the Java client.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import struct

@@ -6,8 +6,6 @@ versions, keeps one connection to each broker and another to the group coordinat
 closes a connection when a response is overdue.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import struct

@@ -9,8 +9,6 @@ creates its own topic, to which other clients also write, alters it, and deletes
 reader reads everything.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable

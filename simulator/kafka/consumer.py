@@ -8,8 +8,6 @@ transactions in the response.
 Sources: ``Fetcher``, ``CompletedFetch`` and ``SubscriptionState`` of the Java client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

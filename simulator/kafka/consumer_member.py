@@ -10,8 +10,6 @@ so that the late commit is rejected.
 Sources: ``AbstractMembershipManager`` and ``ConsumerHeartbeatRequestManager`` of the Java client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

@@ -2,8 +2,6 @@
 committing offsets.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from datetime import timedelta

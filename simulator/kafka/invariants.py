@@ -16,8 +16,6 @@ changed topics         at the end, a topic has the requested partitions and sett
 ====================== =================================================================================
 """
 
-from __future__ import annotations
-
 import struct
 from itertools import islice
 from typing import Final

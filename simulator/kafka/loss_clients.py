@@ -2,8 +2,6 @@
 write transactions, and a group that copies each record exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

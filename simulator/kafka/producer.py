@@ -11,8 +11,6 @@ written.
 Sources: KIP-98, KIP-360; ``TransactionManager`` and ``Sender`` of the Java client; ``rdkafka_idempotence.c``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

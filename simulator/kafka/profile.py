@@ -1,7 +1,5 @@
 """Chooses the Kafka clients of a run from its seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

@@ -8,8 +8,6 @@ Sources: ``ShareConsumeRequestManager``, ``ShareSessionHandler`` and ``ShareHear
 Java client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from datetime import timedelta

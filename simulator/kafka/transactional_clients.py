@@ -1,8 +1,6 @@
 """Kafka clients that write transactions to the pipeline's topics. Feeders write to its input. Copiers are a
 group that copies the input to the output, exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable

@@ -11,8 +11,6 @@ the next transaction. Real classic clients accept that risk.
 Sources: KIP-98, 360, 447 and 890; ``TransactionManager`` of the Java client.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace

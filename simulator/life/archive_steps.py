@@ -2,8 +2,6 @@
 docs/operate/archive.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Final

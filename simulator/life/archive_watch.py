@@ -1,7 +1,5 @@
 """Inspects, copies and damages the archive of a lifecycle run directly, without simulated requests."""
 
-from __future__ import annotations
-
 from zlib import crc32
 
 from raftlog.archive.cuts import _CUT_MAGIC, _VERSION, CUTS, TAILS, Cut

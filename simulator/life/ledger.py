@@ -12,8 +12,6 @@ back from deletion a record of a deleted topic appears in a new topic with the s
 ================== ========================================================================================
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Node maintenance as platforms carry it out: SIGTERM, drains, and nodes that return one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Final

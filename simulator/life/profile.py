@@ -1,7 +1,5 @@
 """Chooses the settings and steps of a lifecycle run from its seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Final

@@ -11,8 +11,6 @@ topic        what it is for
 ============ ================================================================================================
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Coroutine, Iterable

@@ -1,7 +1,5 @@
 """Lifecycle steps in which all disks are lost and a new cluster is restored from the archive."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from functools import partial

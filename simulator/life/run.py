@@ -1,7 +1,5 @@
 """Performs one lifecycle run, from its first step to its last."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Collection

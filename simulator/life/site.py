@@ -5,8 +5,6 @@ The code behind ``raftlog start`` decides whether a set of disks can start, and 
 (cluster snapshot) a cluster is restored.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection

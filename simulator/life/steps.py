@@ -1,7 +1,5 @@
 """Lifecycle steps for routine administration, performed as described in docs/operate/scale.md."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Planted bugs in clocks and expiry. See ``catalogue``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.config import BrokerConfig

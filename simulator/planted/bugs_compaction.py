@@ -1,7 +1,5 @@
 """Planted bugs in compaction. See ``catalogue``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from simulator.planted.mutation import Mutation

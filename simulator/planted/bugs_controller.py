@@ -1,7 +1,5 @@
 """Planted bugs in the controller and in replica reassignment. See ``catalogue``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

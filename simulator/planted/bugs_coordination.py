@@ -1,7 +1,5 @@
 """Planted bugs in consumer groups and transactions. See ``catalogue``."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Planted bugs in the Kafka listener. See ``catalogue``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Final
 

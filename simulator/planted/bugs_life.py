@@ -2,8 +2,6 @@
 ``catalogue``.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from simulator.life.profile import LifeProfile

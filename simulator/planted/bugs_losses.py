@@ -1,7 +1,5 @@
 """Planted bugs in the handling of replicas that have lost acknowledged entries. See ``catalogue``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from simulator.planted.mutation import Mutation

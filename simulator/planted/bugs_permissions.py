@@ -1,7 +1,5 @@
 """Planted bugs in permission checks. See ``catalogue``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from simulator.planted.mutation import Mutation

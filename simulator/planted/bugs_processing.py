@@ -1,7 +1,5 @@
 """Planted bugs in the loop of ``log.process``."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

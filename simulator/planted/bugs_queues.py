@@ -12,8 +12,6 @@ cover them:
 - a producer that only finishes tasks is forgotten.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Planted bugs that fill disks, or keep them full. See ``catalogue``."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from simulator.planted.mutation import Mutation

@@ -3,8 +3,6 @@
 Most of them put back a fault of release 1.2. Each runs with only the workload that finds it.
 """
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 from simulator.planted.mutation import Mutation

@@ -4,8 +4,6 @@ Each mutation replaces one fragment of source code, which must occur exactly onc
 changes so that it does not, update the mutation.
 """
 
-from __future__ import annotations
-
 import importlib.util
 from dataclasses import replace
 from pathlib import Path

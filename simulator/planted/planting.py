@@ -1,7 +1,5 @@
 """Plants a bug in a forked copy of this process, and runs a seed there."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ Each outcome is saved immediately. An interrupted command therefore resumes wher
 file has changed.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shlex

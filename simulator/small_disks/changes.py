@@ -1,7 +1,5 @@
 """Loses, drains and adds nodes with small disks, and checks what the controller makes of that."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

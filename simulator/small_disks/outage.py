@@ -1,7 +1,5 @@
 """Fills the disks of a cluster with records, and checks that a remedy from the manual restores writes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """Chooses the disks and the steps of a run on small disks from its seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """Performs one run on small disks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from simulator.small_disks.changes import Changes

@@ -1,7 +1,5 @@
 """The cluster of a run on small disks, with its controller and its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

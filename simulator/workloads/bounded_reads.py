@@ -4,8 +4,6 @@ Several writers share two partitions, so that committed records keep arriving be
 reader performs all kinds of bounded reads in turn, which ``checks.bounded_reads`` judges.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

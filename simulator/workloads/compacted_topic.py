@@ -7,8 +7,6 @@ not reappear. At the end, all replicas must use the same volumes, and each volum
 checksum.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The service that the functions of ``log.process`` call in a simulation, with its outages and hung calls."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

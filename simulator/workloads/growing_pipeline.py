@@ -5,8 +5,6 @@ The second adds the records up in hopping windows with many steps. No record is 
 After each third of the records, all workers are replaced by ones that ask for twice as many partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

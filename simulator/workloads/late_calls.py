@@ -6,8 +6,6 @@ once, so that a late call could join it. A committed transaction must have all o
 and an aborted one must leave nothing: no record, no finished task and no offset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

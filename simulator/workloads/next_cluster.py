@@ -12,8 +12,6 @@ equal beginnings    before the first broker starts, all replicas of a group have
 The workload then reads all records from the second cluster, and the checker examines that read too.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import Final, TypeAlias

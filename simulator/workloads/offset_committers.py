@@ -4,8 +4,6 @@ Members of the *at-least-once* group process what they polled and then commit. M
 group commit first, as ``poll`` does for them. Faults interrupt them in between.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable

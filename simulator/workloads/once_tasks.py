@@ -6,8 +6,6 @@ and isolate the runners, and one that is restarted repeats some of its earlier t
 have all records of one attempt and no others, and that attempt must be the one that reported the commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter, defaultdict

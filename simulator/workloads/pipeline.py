@@ -7,8 +7,6 @@ uncommitted records, seek and pause, and one client asks for the end offsets. At
 open, every committed input was processed once, as the groups' offsets say, and the watchers have read all.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

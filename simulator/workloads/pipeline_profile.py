@@ -1,7 +1,5 @@
 """Draw a seed's profile of groups and transactions."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 from typing import Final

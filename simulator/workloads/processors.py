@@ -6,8 +6,6 @@ function's service fails too. At the end, each partition of the sink must hold e
 source partition, in the order that the mode promises.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

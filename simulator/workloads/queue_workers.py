@@ -18,8 +18,6 @@ Throughout the run, a leader never has two leases on one task, or on one key if 
 If no process and no link fails, no task is started twice, however often leaders change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

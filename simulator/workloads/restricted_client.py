@@ -6,8 +6,6 @@ that takes effect despite an error response is found by the checker, because the
 client's records as failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

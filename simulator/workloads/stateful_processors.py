@@ -9,8 +9,6 @@ Workers stall before and during their transactions. In one kind of stall, sendin
 continue, and a visiting worker takes some of the partitions, processes them, and hands them back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """Draws the days on which the simulated year runs, and the incidents that happen on them."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator, Sequence

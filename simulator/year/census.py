@@ -1,7 +1,5 @@
 """Counts everything that could grow: the objects in each process, the files, and the archive's objects."""
 
-from __future__ import annotations
-
 import gc
 import logging
 import re

@@ -1,7 +1,5 @@
 """The command ``python -m simulator.year``."""
 
-from __future__ import annotations
-
 import argparse
 import gc
 import time

@@ -1,7 +1,5 @@
 """What an operator does about dead letters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from simulator.year.health import find_problems

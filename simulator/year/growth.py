@@ -1,7 +1,5 @@
 """Requires that every counted size levels off, and lists those that need not."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from fnmatch import fnmatchcase

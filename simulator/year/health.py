@@ -1,7 +1,5 @@
 """Runs raftlog's own health check against the simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any, TypeVar, cast
 

@@ -4,8 +4,6 @@ Each incident is a generator. The code before its ``yield`` causes the trouble, 
 it. raftlog promises to survive every incident here without an operator.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final

@@ -4,8 +4,6 @@ A size that is bounded then visibly levels off, and the code that enforces the b
 changed. A run with few workloads writes much less, and needs still smaller limits to reach them as early.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager

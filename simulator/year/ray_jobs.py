@@ -1,7 +1,5 @@
 """A stand-in for Ray's Jobs API, whose jobs run real raftlog programs in simulated processes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager

@@ -1,7 +1,5 @@
 """Compares the results of the year's clients with those that their input must produce."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Final, NamedTuple, Protocol
 

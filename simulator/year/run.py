@@ -1,7 +1,5 @@
 """Performs a simulated year, visit by visit."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, nullcontext

@@ -1,7 +1,5 @@
 """The cluster of the simulated year, its clock, and the programs that use it."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Fakes for the metadata actor's queries to Ray, because these tests run without Ray."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.actors.brokers import broker_nodes

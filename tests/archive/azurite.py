@@ -2,8 +2,6 @@
 cache.
 """
 
-from __future__ import annotations
-
 import hmac
 import shutil
 import urllib.request

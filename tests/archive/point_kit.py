@@ -1,7 +1,5 @@
 """An archive with cuts that have no real contents, so that days pass in milliseconds."""
 
-from __future__ import annotations
-
 from raftlog.archive.cut_retention import KeptCuts
 from raftlog.archive.cuts import RUNNING, Cut, Tail, cut_name, encode_cut, read_cuts
 from raftlog.archive.point_settings import Policy, write_policy

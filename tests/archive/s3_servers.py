@@ -2,8 +2,6 @@
 because without credentials the library would query the cloud's metadata address.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -6,8 +6,6 @@ describes. A test can script other responses.
 - Azure: https://learn.microsoft.com/en-us/rest/api/storageservices/blob-service-rest-api
 """
 
-from __future__ import annotations
-
 import json
 import re
 import threading

@@ -1,7 +1,5 @@
 """The behaviour that every Bucket must have, tested on a local folder and on stand-ins for S3 and Azure."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -2,8 +2,6 @@
 several archived files, which are called tails.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Upload timeouts adapt to any network bandwidth."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.archive.object_store import RESPONSE_TIMEOUT_S, BandwidthEstimator

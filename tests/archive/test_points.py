@@ -1,7 +1,5 @@
 """Which cuts an archive keeps as restore points, and which one a name or a time selects."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.archive.cuts import CLEAN_STOP, RUNNING, TAKEOVER, cut_name

@@ -2,8 +2,6 @@
 archive.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

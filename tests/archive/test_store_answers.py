@@ -2,8 +2,6 @@
 describes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from base64 import b64encode

@@ -1,7 +1,5 @@
 """The benchmarks' network delays packets between any two hosts."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

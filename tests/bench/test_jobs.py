@@ -1,7 +1,5 @@
 """The benchmark of windows and joins checks its results, and reports each target that is missed."""
 
-from __future__ import annotations
-
 import json
 from types import SimpleNamespace
 

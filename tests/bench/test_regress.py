@@ -1,7 +1,5 @@
 """Tests how bench/regress.py counts the costs of two versions, and how it compares them."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """`make bench` stores each result, survives a part that fails, and fills the pages from the results."""
 
-from __future__ import annotations
-
 import shlex
 
 import _charts

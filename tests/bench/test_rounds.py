@@ -1,7 +1,5 @@
 """The benchmarks alternate their contenders, and reject a measurement whose output is wrong."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -1,7 +1,5 @@
 """Servers that a benchmark starts end with it, even if it is killed."""
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

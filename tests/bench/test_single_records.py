@@ -1,7 +1,5 @@
 """The load generator for small writes stores every record that it counts, as an idempotent producer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import _single_records as load

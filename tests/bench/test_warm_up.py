@@ -1,7 +1,5 @@
 """The benchmarks measure Kafka only after its JVM has stopped compiling and getting faster."""
 
-from __future__ import annotations
-
 import os
 import sys
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Simulated brokers, and helpers that send them single requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

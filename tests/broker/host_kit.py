@@ -1,7 +1,5 @@
 """A simulated cluster with one topic, and helpers that fill it and inspect its replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from dataclasses import replace

@@ -2,8 +2,6 @@
 remedy. Once the remedy is applied, the broker starts with its data intact.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable

@@ -5,8 +5,6 @@ Producer sequence numbers are tested in ``requests/test_produce``, data director
 and full disks in ``test_disk_full``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

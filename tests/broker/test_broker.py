@@ -1,7 +1,5 @@
 """Killing a broker that shares its process with others has the same effect as killing a process."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -5,8 +5,6 @@ Bug 4, in which replay resurrects truncated entries (etcd-io/etcd#22442), is tes
 ``tests/storage/test_crash.py::test_truncated_entries_stay_truncated``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 from random import Random

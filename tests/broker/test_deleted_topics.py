@@ -1,7 +1,5 @@
 """Records that are acknowledged after a topic was deleted or recreated never end up in the deleted topic."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

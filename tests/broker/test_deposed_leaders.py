@@ -2,8 +2,6 @@
 Clients must therefore not receive final responses from it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

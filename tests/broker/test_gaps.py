@@ -2,8 +2,6 @@
 record counts must handle that gap.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Only clients that produce or consume prevent a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 ``verify`` must fail wherever a start does, and no start may destroy what the complete copy would have had.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from contextlib import closing

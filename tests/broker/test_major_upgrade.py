@@ -3,8 +3,6 @@
 The simulated old brokers run the current code. ``tests/stored`` upgrades the data of the real releases.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import Busy

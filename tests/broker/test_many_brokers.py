@@ -1,7 +1,5 @@
 """Large clusters, in which not every pair of brokers is connected. The tests run in virtual time."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from contextlib import closing

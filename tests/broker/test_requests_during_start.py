@@ -1,7 +1,5 @@
 """Requests that reach a broker while it starts are answered with an error that tells the client to retry."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

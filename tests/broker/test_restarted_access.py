@@ -1,7 +1,5 @@
 """A restarted broker never authorizes a request based on outdated users or ACLs."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -6,8 +6,6 @@ The simulated new release is the current one with an additional metadata command
 end of a heartbeat, and a different RPC version.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A broker saves the information that it needs for its next start, even if its disk is temporarily full."""
 
-from __future__ import annotations
-
 from raftlog.storage.identity import find_identity
 from simulator.environment.sim_cluster import broker_name
 from tests.broker.host_kit import Host

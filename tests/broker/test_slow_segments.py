@@ -2,8 +2,6 @@
 (WAL).
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Requiring TLS on a running cluster switches all connections to TLS without disturbing clients."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,8 +2,6 @@
 doing.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.broker import Broker, BrokerPlace

@@ -1,7 +1,5 @@
 """Helpers that run the command line in this process, and that ask it for completions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures that run commands against a cluster without Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

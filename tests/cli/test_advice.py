@@ -1,7 +1,5 @@
 """Tests that the CLI's error messages suggest shell commands and options rather than Python calls."""
 
-from __future__ import annotations
-
 import pickle
 import re
 

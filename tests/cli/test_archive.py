@@ -1,7 +1,5 @@
 """Tests for the ``raftlog archive`` commands. A cut is a snapshot of the cluster in the archive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -2,8 +2,6 @@
 permissions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Tests that ``raftlog start`` passes its options on correctly."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

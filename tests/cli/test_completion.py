@@ -1,7 +1,5 @@
 """Tests for tab completion in the shell."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

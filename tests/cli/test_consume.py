@@ -2,8 +2,6 @@
 batch, and explains how to continue after it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import re

@@ -1,7 +1,5 @@
 """Tests that CSV files give the same records, whether a spreadsheet, a database or a person wrote them."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

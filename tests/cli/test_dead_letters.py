@@ -1,7 +1,5 @@
 """Tests ``raftlog dead-letters`` against three real brokers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for printing records, and for parsing ``--from``."""
 
-from __future__ import annotations
-
 import base64
 import io
 import json

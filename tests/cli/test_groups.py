@@ -1,7 +1,5 @@
 """Tests ``raftlog groups`` against three real brokers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Tests ``raftlog health``, and the first line of ``raftlog status``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -2,8 +2,6 @@
 they are waiting for.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import threading

@@ -1,7 +1,5 @@
 """``raftlog produce`` gives the same records and errors for lines that it parses and sends in blocks."""
 
-from __future__ import annotations
-
 import io
 import json
 import random

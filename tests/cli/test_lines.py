@@ -1,7 +1,5 @@
 """Tests how ``raftlog produce`` reads files with different encodings, line endings and formats."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

@@ -1,7 +1,5 @@
 """Tests that common user mistakes cause an error or a warning, instead of appearing to succeed."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that descriptions and commands do not count a partition without a leader as empty."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

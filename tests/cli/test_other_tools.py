@@ -1,7 +1,5 @@
 """Tests that ``raftlog produce --json`` accepts the output of other tools, and never drops data silently."""
 
-from __future__ import annotations
-
 import io
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """The commands for restore points, against a real broker with an archive in a folder."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shlex

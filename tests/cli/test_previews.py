@@ -1,7 +1,5 @@
 """Tests that a command does what it showed, or nothing, if the cluster changes while it asks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """A command that cannot ask for confirmation changes nothing, and names ``--yes``."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

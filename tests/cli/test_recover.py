@@ -2,8 +2,6 @@
 lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

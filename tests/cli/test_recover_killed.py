@@ -1,7 +1,5 @@
 """Tests that kill ``raftlog recover`` at each of its writes, and then run it again."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

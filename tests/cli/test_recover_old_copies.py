@@ -1,7 +1,5 @@
 """Each remedy for old snapshots of disks gives a working cluster with the newest records that are left."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable
 from pathlib import Path

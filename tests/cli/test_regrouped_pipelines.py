@@ -1,7 +1,5 @@
 """The commands for groups treat a pipeline with ``regroup`` as one, and its permissions follow its name."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests ``raftlog schedules`` against three real brokers."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests ``raftlog users``, ``acls``, ``quotas`` and ``security`` against real brokers."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests that ``raftlog consume`` can select records by offset range, key and search text."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``raftlog produce`` says which lines were written if some have failed."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from raftlog.cli.produce_sending import SentLines

@@ -1,7 +1,5 @@
 """A command that is slow says why, if one of the cluster's problems can block it."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

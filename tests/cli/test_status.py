@@ -1,7 +1,5 @@
 """Tests ``raftlog status --watch``: its rates, redrawing in place, and how it exits."""
 
-from __future__ import annotations
-
 import io
 import json
 from collections.abc import Callable, Iterator

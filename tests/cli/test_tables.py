@@ -2,8 +2,6 @@
 terminal.
 """
 
-from __future__ import annotations
-
 import io
 import random
 import re

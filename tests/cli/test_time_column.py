@@ -1,7 +1,5 @@
 """Tests that ``raftlog produce --time`` reads dates as people write them, and never guesses their order."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Times are parsed in the same way by all commands."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests ``raftlog transactions`` against three real brokers."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

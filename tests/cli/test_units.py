@@ -2,12 +2,11 @@
 human-readable output.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import json
 import re
+from annotationlib import Format
 from typing import get_args, get_type_hints
 
 import pytest
@@ -87,7 +86,7 @@ def test_every_argument_that_sets_a_time_or_a_size_says_that_it_takes_units():
     without = [
         f"{call.__qualname__}: {name}"
         for call in filter(inspect.isfunction, calls)
-        for name, each in inspect.signature(call).parameters.items()
+        for name, each in inspect.signature(call, annotation_format=Format.STRING).parameters.items()
         if re.match(r"(int|float)\b", str(each.annotation)) and name not in {*COUNTS, "timeout"}
     ]
     assert without == []

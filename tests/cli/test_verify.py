@@ -1,7 +1,5 @@
 """Tests ``raftlog verify`` on directories that are intact, damaged, in use, or missing."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

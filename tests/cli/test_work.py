@@ -1,7 +1,5 @@
 """Tests ``raftlog work`` in separate processes, with real signals."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import signal

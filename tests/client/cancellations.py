@@ -1,7 +1,5 @@
 """Cancels a coroutine at a chosen ``await``, as a timeout that expires at that moment would."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Generator
 from typing import Any

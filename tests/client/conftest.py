@@ -1,7 +1,5 @@
 """Fixtures for the client's tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers that fill a fake partition with records and run a consumer in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

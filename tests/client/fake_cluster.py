@@ -6,8 +6,6 @@ caught. The cluster runs on any event loop: the simulated one (:class:`SimWorld`
 time, or a real one for the blocking handles.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

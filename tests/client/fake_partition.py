@@ -1,7 +1,5 @@
 """An in-memory partition for the fake cluster, which uses the production state machine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from typing import Any
 

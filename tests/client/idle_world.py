@@ -1,7 +1,5 @@
 """A simulated cluster with the default expiry times, in which days pass quickly."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 

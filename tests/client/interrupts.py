@@ -6,8 +6,6 @@ when a function starts or resumes, at the end of a loop iteration, and after a c
 could be written safely.
 """
 
-from __future__ import annotations
-
 import dis
 import gc
 import os

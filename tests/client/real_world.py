@@ -1,7 +1,5 @@
 """A fake cluster on real sockets, for blocking clients."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Consuming and producing Arrow columns gives the same records as handling them one by one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

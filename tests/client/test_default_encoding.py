@@ -1,7 +1,5 @@
 """Tests that every handle, blocking or not, takes strings, integers and dicts without a serializer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pandas as pd

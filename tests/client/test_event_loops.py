@@ -1,7 +1,5 @@
 """Tests for using one ``raftlog.aio.Log`` on several event loops, as scripts, notebooks and tests do."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import threading

@@ -1,7 +1,5 @@
 """Programs that exit without closing anything print no warnings, and their last records are delivered."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the starting offsets of a group with ``auto_offset_reset="latest"``."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import aio

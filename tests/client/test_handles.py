@@ -13,6 +13,7 @@ import socket
 import sys
 import threading
 import time
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from math import inf
 from typing import Any
@@ -565,7 +566,7 @@ def surface(cls: type) -> dict[str, Any]:
         elif callable(member):
             found[name] = [
                 (each.name, each.kind, each.default, each.annotation)
-                for each in inspect.signature(member).parameters.values()
+                for each in inspect.signature(member, annotation_format=Format.STRING).parameters.values()
             ]
     return found
 
@@ -597,7 +598,10 @@ def test_blocking_and_asyncio_classes_have_the_same_methods(blocking: type, asyn
 
 @pytest.mark.parametrize("name", ["start", "connect", "shutdown"])
 def test_raftlog_and_raftlog_aio_export_the_same_names(name: str) -> None:
-    parameters = [inspect.signature(getattr(module, name)).parameters for module in (raftlog, aio)]
+    parameters = [
+        inspect.signature(getattr(module, name), annotation_format=Format.STRING).parameters
+        for module in (raftlog, aio)
+    ]
     assert [str(each) for each in parameters[0].values()] == [str(each) for each in parameters[1].values()]
 
 

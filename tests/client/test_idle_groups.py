@@ -1,7 +1,5 @@
 """Tests how long groups keep their offsets while nobody reads."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.actors.cluster_spec import ClusterSpec

@@ -3,8 +3,6 @@
 The tests wait for a record from an idle topic, for space in a full buffer, for a delivery and for a leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import tracemalloc

@@ -2,8 +2,6 @@
 fenced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import nullcontext
 

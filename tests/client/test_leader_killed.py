@@ -1,7 +1,5 @@
 """Killing a leader while real clients are running does not lose, duplicate or reorder records."""
 
-from __future__ import annotations
-
 import threading
 
 from waiting import PATIENCE_S, leader_of

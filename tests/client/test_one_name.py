@@ -3,8 +3,6 @@
 The brokers are real, and each has its own loopback address, like a pod. Only the name lookup is replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

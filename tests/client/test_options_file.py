@@ -1,7 +1,5 @@
 """Tests how the options file combines with arguments and environment variables."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.api.lifecycle import checked_options

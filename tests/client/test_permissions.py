@@ -1,7 +1,5 @@
 """A user's program is told immediately which permission is missing, and continues once it is granted."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Iterator
 from typing import Any, TypeVar

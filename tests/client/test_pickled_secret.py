@@ -1,7 +1,5 @@
 """The pickle of a Log that was found through Ray lacks the cluster's secret, and still connects."""
 
-from __future__ import annotations
-
 import pickle
 from multiprocessing.reduction import ForkingPickler
 

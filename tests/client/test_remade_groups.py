@@ -1,7 +1,5 @@
 """Tests that commits meant for a deleted group or topic do not affect a new one with the same name."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

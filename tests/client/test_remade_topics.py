@@ -1,7 +1,5 @@
 """Programs automatically continue with a topic that was deleted and recreated under the same name."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """SIGTERM ends a deployed program only after its sent records are delivered and its tasks are released."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 from collections.abc import Iterator

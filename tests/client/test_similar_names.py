@@ -1,7 +1,5 @@
 """A mistyped topic or group gets a suggestion, but never a name that the user may not see."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -4,8 +4,6 @@ The cases are negative and huge timestamps, arguments of the wrong type, recreat
 iteration, and transaction markers, which must not count as lag.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@
 Run ``python -m tests.client.test_typed_settings`` to regenerate that file.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 import subprocess

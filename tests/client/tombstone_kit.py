@@ -1,7 +1,5 @@
 """A simulated cluster with the compacted topic ``prices``, whose tombstones can be made to expire."""
 
-from __future__ import annotations
-
 import random
 
 from tests.client.idle_world import HOUR, IdleWorld

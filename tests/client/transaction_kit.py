@@ -1,7 +1,5 @@
 """Helpers that run transactional producers against a simulated cluster of production brokers."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import Any, Self, TypeVar
 

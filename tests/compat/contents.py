@@ -3,8 +3,6 @@ dump, and the current code must produce the same. Both run this module, so it us
 first release.
 """
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Extracts the code of earlier releases from git."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 users could then not install the versions that we claim to support.
 """
 
-from __future__ import annotations
-
 import sys
 import tomllib
 from pathlib import Path

@@ -3,8 +3,6 @@
 pip downloads the build backends, so these functions need a package index.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

@@ -3,8 +3,6 @@
 ``surface.py`` also runs this with the code of an earlier release, so the setup uses only the API of 0.1.0.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager

@@ -10,8 +10,6 @@ release reads from them. ``released.py`` describes their contents. GNU tar is re
 sparse files.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -22,8 +22,6 @@ malformed
 Never regenerate the archives of a published release: later releases must open exactly the same data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import secrets

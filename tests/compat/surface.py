@@ -16,6 +16,7 @@ import subprocess
 import sys
 import textwrap
 import tomllib
+from annotationlib import Format
 from collections.abc import Iterator
 from dataclasses import is_dataclass
 from enum import EnumType
@@ -124,11 +125,12 @@ def returned_by(giver: Any) -> Iterator[tuple[str, type]]:
     """
     giver = giver.fget if isinstance(giver, property) else giver
     if inspect.isclass(giver):
-        texts = [text for name, text in inspect.get_annotations(giver).items() if name[0] != "_"]
+        annotations = inspect.get_annotations(giver, format=Format.STRING)
+        texts = [text for name, text in annotations.items() if name[0] != "_"]
         module = giver.__module__
     elif inspect.isfunction(giver):
         giver = inspect.unwrap(giver)
-        texts = [giver.__annotations__.get("return", "")]
+        texts = [inspect.get_annotations(giver, format=Format.STRING).get("return", "")]
         module = giver.__module__
     else:
         return

@@ -1,7 +1,5 @@
 """Tests ``make release`` in a scratch repository, without the steps that take hours."""
 
-from __future__ import annotations
-
 import email
 import os
 import re

@@ -1,7 +1,5 @@
 """Today's code reads everything that the first release could read from its data."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from pathlib import Path

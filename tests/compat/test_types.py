@@ -1,7 +1,5 @@
 """Strict mypy and pyright accept a user's program, except for its deliberate mistakes."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

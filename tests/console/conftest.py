@@ -1,7 +1,5 @@
 """Fixtures that share one cluster and its consoles between the tests of a module."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

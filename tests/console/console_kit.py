@@ -1,7 +1,5 @@
 """Test helpers: an HTTP client for the console's API, and functions that prepare a cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

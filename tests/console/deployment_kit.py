@@ -1,7 +1,5 @@
 """A stand-in for the deployment supervisor, and statuses for it to return."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

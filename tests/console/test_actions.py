@@ -2,8 +2,6 @@
 showed.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

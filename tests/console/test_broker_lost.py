@@ -1,7 +1,5 @@
 """Tests the console while brokers do not respond."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import until
 

@@ -1,7 +1,5 @@
 """Tests the API of the Access page, the Archive page and the page for a single broker."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

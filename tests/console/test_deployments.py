@@ -1,7 +1,5 @@
 """Tests the API of the Deployments pages, with a stand-in for the supervisor."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import threading

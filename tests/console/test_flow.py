@@ -1,7 +1,5 @@
 """Tests what the picture on a group's page contains, and the trend of its lag, with made-up samples."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

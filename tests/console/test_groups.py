@@ -1,7 +1,5 @@
 """Tests the API of the pages that list groups and show one group."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from urllib.parse import quote

@@ -1,7 +1,5 @@
 """Tests the API of the Overview page."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from raftlog.client.admin.descriptions import BrokerDescription

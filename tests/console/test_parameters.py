@@ -1,7 +1,5 @@
 """Tests that every route rejects a malformed parameter with an error that identifies it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Tests a console whose user has limited permissions."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from urllib.parse import quote

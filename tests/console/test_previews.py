@@ -1,7 +1,5 @@
 """Tests that previews count correctly, promise nothing that is rejected, and are applied at most once."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import AsyncMock
 

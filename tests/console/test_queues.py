@@ -1,7 +1,5 @@
 """Tests the API of the pages that list queues and show one queue."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import PATIENCE_S, until
 

@@ -1,7 +1,5 @@
 """Tests following a topic live while partitions are added or records are lost. Runs in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ThreadPoolExecutor

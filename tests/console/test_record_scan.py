@@ -1,7 +1,5 @@
 """Tests that the pages of a scan, forwards or backwards, contain each record exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

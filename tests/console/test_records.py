@@ -1,7 +1,5 @@
 """Tests the API of the Records page."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """Tests the sampler, which polls the cluster for all pages."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import until
 

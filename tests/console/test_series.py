@@ -1,7 +1,5 @@
 """Tests the console's in-memory time series."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.console.series import POINTS_MAX, Series

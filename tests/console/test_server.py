@@ -1,7 +1,5 @@
 """Tests starting and stopping the console, and its access control."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

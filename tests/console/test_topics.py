@@ -1,7 +1,5 @@
 """Tests the API of the pages that list topics and show one topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

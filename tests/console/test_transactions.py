@@ -1,7 +1,5 @@
 """Tests the API of the Transactions page."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import PATIENCE_S, until
 

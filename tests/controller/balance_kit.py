@@ -1,7 +1,5 @@
 """Helpers that build assignments for the planner, apply its moves, and count the result."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 

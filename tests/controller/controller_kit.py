@@ -1,7 +1,5 @@
 """Helpers that build the metadata and the observations from which the controller decides."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from msgspec.structs import replace

@@ -2,8 +2,6 @@
 any step.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import replace

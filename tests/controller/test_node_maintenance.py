@@ -2,8 +2,6 @@
 autoscaler.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Bytes are balanced by each partition's recent peak, so sizes that swing cause no endless moves."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests which actions the controller chooses in a range of situations."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """The controller copies a replica only to a broker with room, and undoes a copy that cannot finish."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from random import Random

@@ -1,7 +1,5 @@
 """Tests the controller's cluster-wide metrics and log events."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

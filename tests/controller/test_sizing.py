@@ -1,7 +1,5 @@
 """Tests how many brokers a Ray cluster gets and on which nodes, both at bootstrap and later."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 

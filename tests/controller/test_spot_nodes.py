@@ -1,7 +1,5 @@
 """A majority of each partition's replicas lies off spot nodes, as long as there are enough other nodes."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from random import Random
 

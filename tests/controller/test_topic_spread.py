@@ -4,8 +4,6 @@
 scaling.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from dataclasses import replace

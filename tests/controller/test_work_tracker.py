@@ -1,7 +1,5 @@
 """Tests that the controller's incrementally updated state equals the result of a full scan."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

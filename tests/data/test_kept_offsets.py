@@ -1,7 +1,5 @@
 """Tests that a group's offsets never expire once a pipeline has read or committed them."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import until
 

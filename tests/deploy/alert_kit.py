@@ -1,7 +1,5 @@
 """A simulated cluster whose metrics are scraped like Ray's, as input for ``promtool``."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 

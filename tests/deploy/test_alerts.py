@@ -1,8 +1,6 @@
 """Each alert is caused in a simulated cluster, and has to fire in the expected minute. Prometheus' own
 ``promtool`` evaluates the rules."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shutil

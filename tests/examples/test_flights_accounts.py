@@ -1,7 +1,5 @@
 """The demo's final check can fail: if one record is dropped, duplicated or altered, it exits with 1."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Callable
 from typing import Any

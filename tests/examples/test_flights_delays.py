@@ -1,7 +1,5 @@
 """The example of hourly delays computes the same windows as pandas."""
 
-from __future__ import annotations
-
 import runpy
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Flights are enriched as pandas would do it, and the final check of the output can fail."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 

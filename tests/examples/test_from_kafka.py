@@ -1,7 +1,5 @@
 """Checks that the API which docs/kafka/migrate.md compares with Kafka's exists."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Every query of examples/nexmark.py gives DuckDB's result."""
 
-from __future__ import annotations
-
 import nexmark
 import pytest
 

@@ -1,7 +1,5 @@
 """Checks the manual's statements about errors and delivery semantics, and runs its example programs."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

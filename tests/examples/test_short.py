@@ -1,7 +1,5 @@
 """The programs in examples/short print the right results, and the examples' README lists every program."""
 
-from __future__ import annotations
-
 import runpy
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how examples/total_loss.py waits for the archive, without Ray."""
 
-from __future__ import annotations
-
 import runpy
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds an archive whose only partition has as many volumes as years of traffic would leave."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 
 import msgspec

@@ -1,7 +1,5 @@
 """A simulated cluster with one broker, whose state a test ages and whose work it counts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -18,8 +18,6 @@ One kind of work stays invisible: a loop in C that neither allocates memory nor 
 ``max`` over a list of integers.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import tracemalloc

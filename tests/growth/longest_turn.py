@@ -5,8 +5,6 @@ loop has no iterations, but it runs a node's callbacks in order. A callback that
 a turn therefore runs at its end. Work is counted in lines of raftlog's own Python.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager

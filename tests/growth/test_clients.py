@@ -1,7 +1,5 @@
 """The work for one more producer, key, step or scheduled task does not depend on how many came before."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

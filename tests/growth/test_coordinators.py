@@ -1,7 +1,5 @@
 """A coordinator's work does not depend on how many groups and transactional ids earlier jobs left behind."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

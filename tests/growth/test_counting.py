@@ -1,7 +1,5 @@
 """Checks that the counting of work sees each kind of growth, and ignores the work of the test itself."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -5,8 +5,6 @@ a limit in milliseconds. Most also require that the whole work was several times
 they would pass without having caused any.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import uuid

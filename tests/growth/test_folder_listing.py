@@ -1,7 +1,5 @@
 """Listing an archive in a file system takes no more memory if a partition has many volumes."""
 
-from __future__ import annotations
-
 import tracemalloc
 
 from raftlog.archive import folder_bucket

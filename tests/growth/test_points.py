@@ -1,7 +1,5 @@
 """Keeping restore points costs no more after 90 days than after a few."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

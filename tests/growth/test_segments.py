@@ -1,7 +1,5 @@
 """The work for a partition does not depend on how many segments it has on its broker's disk."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The work for a task does not depend on how many tasks have finished, failed or are delayed."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from itertools import count

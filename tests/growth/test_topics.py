@@ -1,7 +1,5 @@
 """Deleted topics leave nothing behind in brokers and producers, and cause no work."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import count
 

@@ -1,7 +1,5 @@
 """A partition with many archived volumes costs no more to run than one with few."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.archiving.volumes.archive_upkeep import FIRST_SCAN_S

@@ -5,8 +5,6 @@ The exit code is 0 if the history is valid and the run was conclusive, 1 otherwi
 missing.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -4,8 +4,6 @@ The cluster must make progress after each phase of faults (epoch). Only Jepsen's
 check the other clients' histories, run ``python -m tests.world``.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Performs one run for :mod:`tests.jepsen.__main__`: ``python -m tests.jepsen.inside FOLDER OPTIONS``."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the programs and published jars that Jepsen needs."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import subprocess

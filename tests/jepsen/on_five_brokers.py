@@ -2,8 +2,6 @@
 move. No controller runs, because it would move the replicas back.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

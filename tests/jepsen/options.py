@@ -1,7 +1,5 @@
 """The options of a Jepsen run."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

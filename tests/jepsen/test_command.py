@@ -2,8 +2,6 @@
 termination. Scripts stand in for Java and Maven.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -3,8 +3,6 @@
 If the results are too long, the run times out while Jepsen prints them, and is reported as stuck.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Tests which Jepsen runs count as passed."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

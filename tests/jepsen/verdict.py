@@ -1,7 +1,5 @@
 """Reads Jepsen's verdict on a history, and decides whether it is conclusive."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

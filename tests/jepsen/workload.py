@@ -2,8 +2,6 @@
 folder: Jepsen creates ``begun`` and ``verdict``, and waits for ``healed``.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Works around kafka-python dropping its socket unclosed when a client is closed while it is connecting."""
 
-from __future__ import annotations
-
 import socket
 
 from kafka.net.inet import KafkaNetSocket

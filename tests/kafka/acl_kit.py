@@ -1,7 +1,5 @@
 """Helpers that grant permissions to Kafka clients. The clients do not log in, so all are User:ANONYMOUS."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 from waiting import until
 

@@ -1,7 +1,5 @@
 """Runs one Apache Kafka broker with TLS, SCRAM and ACLs, which tests may kill and start again."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from datetime import UTC, datetime

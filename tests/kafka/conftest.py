@@ -1,7 +1,5 @@
 """Fixtures for all tests of the Kafka listener."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

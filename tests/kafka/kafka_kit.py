@@ -1,7 +1,5 @@
 """A minimal Kafka client that sends and receives raw protocol messages, and helpers for common requests."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime

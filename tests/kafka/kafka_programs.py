@@ -1,7 +1,5 @@
 """Runs Java programs from Maven, such as Kafka Streams, Connect, MirrorMaker 2 and a Kafka broker."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

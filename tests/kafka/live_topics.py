@@ -1,7 +1,5 @@
 """Helpers for tests in which records keep arriving while brokers and programs are killed or replaced."""
 
-from __future__ import annotations
-
 import subprocess
 import threading
 from collections.abc import Callable, Collection, Iterator

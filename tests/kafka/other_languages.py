@@ -4,8 +4,6 @@ The sources are in ``tests/kafka/clients``, and the builds are kept in the user'
 program has the same two commands: write records, and read them as a member of a group.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Functions that write and read records through the ordinary API of each Kafka client."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Share group members for a simulated cluster, which tests drive one request at a time."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Tests the workaround that closes the sockets which kafka-python leaves open."""
 
-from __future__ import annotations
-
 import socket
 
 from kafka.net.inet import KafkaNetSocket

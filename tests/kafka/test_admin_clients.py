@@ -1,7 +1,5 @@
 """Unmodified admin clients create, change, describe and delete topics."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

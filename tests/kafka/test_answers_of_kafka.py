@@ -1,7 +1,5 @@
 """Edge cases in which raftlog must respond exactly as Apache Kafka's brokers do."""
 
-from __future__ import annotations
-
 import random
 import re
 import uuid

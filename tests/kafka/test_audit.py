@@ -1,7 +1,5 @@
 """One broker's audit log records who changed the security rules, in either protocol."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

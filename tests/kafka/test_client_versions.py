@@ -5,8 +5,6 @@ The programs in ``clients/java_versions`` and ``clients/librdkafka_versions`` pr
 compare that with what raftlog's own client sees.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import uuid

@@ -1,7 +1,5 @@
 """After a rolling restart that closes the Kafka port, the cluster reports no Kafka address."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import until, until_level
 

@@ -1,7 +1,5 @@
 """Tests Kafka client connections: the order of responses, fragmented frames, and rejected input."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """Wire-level tests of groups with server-side assignment (KIP-848), including groups with native members."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Tests metadata changes by Kafka clients when the response of the metadata leader is lost."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the dead letters of share groups (KIP-1191)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A compressed batch is validated in a thread if it expands to much data, however small it is."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

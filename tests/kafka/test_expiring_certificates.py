@@ -1,7 +1,5 @@
 """The health check warns before the certificate of a Kafka client expires."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from datetime import UTC, datetime, timedelta

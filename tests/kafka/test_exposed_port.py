@@ -1,7 +1,5 @@
 """A Kafka port that other machines can reach requires a login, unless the operator makes it optional."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.config import BrokerConfig

@@ -2,8 +2,6 @@
 sequence number.
 """
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A group id belongs to either a share group or a consumer group. Clients of the other kind are rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 

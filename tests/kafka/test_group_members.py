@@ -2,8 +2,6 @@
 losing the coordinator.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Wire-level tests of the group requests, in every version."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Apache Kafka's Java client can log in with each SASL mechanism."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Apache Kafka's own programs run on a raftlog cluster: Streams and Connect."""
 
-from __future__ import annotations
-
 import shutil
 from collections import defaultdict
 from collections.abc import Iterator

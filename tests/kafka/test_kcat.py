@@ -1,7 +1,5 @@
 """Tests with kcat, installed from the system's packages."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

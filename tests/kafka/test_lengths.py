@@ -1,7 +1,5 @@
 """Length fields in requests are validated before kio decodes them."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from functools import cache

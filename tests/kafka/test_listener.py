@@ -2,8 +2,6 @@
 event loop.
 """
 
-from __future__ import annotations
-
 import sys
 from dataclasses import fields
 from typing import Any

@@ -1,7 +1,5 @@
 """Every broker reports the leaders of all partitions, including those on other brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from functools import partial

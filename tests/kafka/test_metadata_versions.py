@@ -1,7 +1,5 @@
 """Tests Metadata and DescribeCluster in every supported version, in simulated clusters."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Follows the guide in docs/kafka/migrate.md: a live topic moves from Apache Kafka to raftlog, and back."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Tests for the responses that Kafka clients get from a newly elected leader."""
 
-from __future__ import annotations
-
 import datetime
 
 from raftlog.config import BrokerConfig

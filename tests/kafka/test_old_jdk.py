@@ -1,7 +1,5 @@
 """The tests of old Java programs get exactly the JDK that they request, or fail."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -2,8 +2,6 @@
 fails, and each record is read once.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from pathlib import Path

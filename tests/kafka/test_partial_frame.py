@@ -1,7 +1,5 @@
 """Tests the buffer for a request that arrives in pieces."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

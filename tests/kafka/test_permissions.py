@@ -1,7 +1,5 @@
 """Every version of every request is rejected if any of the permissions that it needs is missing."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta

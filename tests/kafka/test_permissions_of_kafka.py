@@ -1,7 +1,5 @@
 """Checks the permission table against a real Apache Kafka broker, in all versions of the requests."""
 
-from __future__ import annotations
-
 import socket
 import uuid
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the timeouts and the cost of pipelined Produce requests, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Compares the decoder of Produce requests with kio's."""
 
-from __future__ import annotations
-
 import random
 import uuid
 from datetime import timedelta

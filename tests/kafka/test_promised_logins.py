@@ -1,7 +1,5 @@
 """With ``kafka_login="required"``, a cluster without security settings serves only clients that log in."""
 
-from __future__ import annotations
-
 import pytest
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic

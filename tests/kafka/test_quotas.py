@@ -1,7 +1,5 @@
 """Tests in virtual time that native and Kafka clients are throttled to their quotas."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import itertools

@@ -2,8 +2,6 @@
 no handler may crash.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import random

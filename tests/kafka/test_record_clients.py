@@ -1,7 +1,5 @@
 """Unmodified Kafka clients and raftlog's own write and read the same records."""
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Wire-level tests of Produce, Fetch, ListOffsets and related requests, in every version."""
 
-from __future__ import annotations
-
 import random
 import struct
 import threading

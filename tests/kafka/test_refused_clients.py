@@ -1,7 +1,5 @@
 """Unmodified Kafka clients with partial permissions report what was denied, and continue with the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Callable, Iterator

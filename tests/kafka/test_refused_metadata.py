@@ -1,7 +1,5 @@
 """Clients that repeatedly request metadata for missing or forbidden topics are slowed down."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

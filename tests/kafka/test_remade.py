@@ -1,7 +1,5 @@
 """Tests for Kafka clients whose topic or group is deleted and recreated under the same name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Kafka's admin clients manage ACLs, passwords and quotas, and raftlog's own commands show the same."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from collections.abc import Callable, Iterator

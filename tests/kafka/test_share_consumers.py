@@ -1,7 +1,5 @@
 """Tests unmodified share consumers (KIP-932): Apache's Java client and its tools, and confluent-kafka."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests share groups (KIP-932) one request at a time, against the responses that Apache Kafka 4.2 gives."""
 
-from __future__ import annotations
-
 import itertools
 from collections import Counter
 from collections.abc import Iterator

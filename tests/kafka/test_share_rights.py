@@ -1,7 +1,5 @@
 """Share groups give a user no access to the queues and records of other users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

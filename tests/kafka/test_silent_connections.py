@@ -1,7 +1,5 @@
 """Tests connections that never send a request, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """kafka-python's own integration tests, from its source archive, against a raftlog cluster."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

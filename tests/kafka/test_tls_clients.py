@@ -1,7 +1,5 @@
 """Kafka clients connect with TLS, given the cluster's CA certificate."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

@@ -1,7 +1,5 @@
 """Wire-level tests of the transaction requests, in every version."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta

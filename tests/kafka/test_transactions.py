@@ -1,7 +1,5 @@
 """Kafka clients write in transactions."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """A connection remembers where it may write. Each test produces, changes something, and produces again."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import timedelta
 

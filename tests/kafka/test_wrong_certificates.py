@@ -2,8 +2,6 @@
 requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

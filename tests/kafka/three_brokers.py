@@ -1,7 +1,5 @@
 """Runs Apache Kafka with three brokers and a controller. Tests may stop a broker, or cut it off."""
 
-from __future__ import annotations
-
 import contextlib
 import select
 import socket

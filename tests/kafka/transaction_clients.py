@@ -3,8 +3,6 @@
 Each transaction writes some of the records, and commits the source offsets that follow them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable

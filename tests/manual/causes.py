@@ -3,8 +3,6 @@
 The pages call them from their ``<!-- before: … -->`` comments.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the figures in the manual are kept in line with the constants that they name."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.util import names

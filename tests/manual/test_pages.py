@@ -1,7 +1,5 @@
 """Tests the manual's page names and its generated site."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The site's build checks only the links between pages.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

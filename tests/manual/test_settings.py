@@ -1,7 +1,5 @@
 """Checks what the settings reference says about Kafka's setting names."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.config import BrokerConfig, TopicConfig

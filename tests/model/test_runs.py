@@ -1,7 +1,5 @@
 """Run-length encoded sets of offsets behave like Python's sets."""
 
-from __future__ import annotations
-
 import itertools
 from unittest.mock import patch
 

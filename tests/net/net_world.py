@@ -1,7 +1,5 @@
 """Helpers that run simulated processes which exchange RPCs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Coroutine

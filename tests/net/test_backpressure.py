@@ -2,8 +2,6 @@
 forever.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

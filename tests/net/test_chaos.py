@@ -2,8 +2,6 @@
 last fault.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 

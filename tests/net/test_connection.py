@@ -1,7 +1,5 @@
 """Tests requests, responses and one-way messages between two simulated processes."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Frame parsing gives the same frames for any chunking, rejects garbage, and never takes quadratic time."""
 
-from __future__ import annotations
-
 import random
 import time
 from itertools import pairwise

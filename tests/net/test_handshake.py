@@ -1,7 +1,5 @@
 """Tests the handshake: the secret, the cluster id, versions, incarnations and timeouts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

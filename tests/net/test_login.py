@@ -1,7 +1,5 @@
 """Users log in on connections of raftlog's own protocol."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

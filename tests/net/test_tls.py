@@ -1,7 +1,5 @@
 """Tests TLS on real loopback sockets, with both asyncio's event loop and uvloop."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import socket

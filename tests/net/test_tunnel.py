@@ -1,7 +1,5 @@
 """Connections that are tunnelled through calls to Ray actors behave like ordinary streams."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests RPCs on real loopback sockets with uvloop, as in production."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable

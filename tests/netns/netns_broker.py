@@ -2,8 +2,6 @@
 [ARCHIVE]``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from pathlib import Path

@@ -7,8 +7,6 @@
              +----------------------+--------+----------- bridge ---+
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

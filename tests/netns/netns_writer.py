@@ -4,8 +4,6 @@ or ``failed NAME-N``.
     python netns_writer.py NAME CLUSTER_ID SECRET HOST:PORT…
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 import threading

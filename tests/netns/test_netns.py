@@ -2,8 +2,6 @@
 majority continues, and all replicas end with the same log.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Lets a test advance the monotonic clock of other processes. Import this before raftlog."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -3,8 +3,6 @@
 The join rules are tested with the test driver. Restarts, failures and stages are tested in virtual time.
 """
 
-from __future__ import annotations
-
 import random
 import sys
 from collections import Counter

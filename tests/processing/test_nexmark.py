@@ -4,8 +4,6 @@ The events follow Nexmark's auction site: of every 50 events, one is a new perso
 the rest are bids, most of which go to recent auctions. They arrive slightly out of order.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

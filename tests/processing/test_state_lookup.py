@@ -1,7 +1,5 @@
 """Tests for ``log.state``, which looks up the committed state of a pipeline."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from contextlib import suppress

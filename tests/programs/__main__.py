@@ -1,7 +1,5 @@
 """Generates client programs from seeds, disturbs them, and checks that each keeps its promise."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Programs that read with a consumer group."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import AsyncIterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Programs that take tasks from a queue, and programs that write orders without reading anything."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

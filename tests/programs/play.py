@@ -1,7 +1,5 @@
 """Plays one case, and judges whether its programs have kept their promise."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import logging

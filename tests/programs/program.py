@@ -3,8 +3,6 @@
 The programs are written once, for the asyncio client. ``stages`` also runs them with the blocking client.
 """
 
-from __future__ import annotations
-
 import random
 from abc import ABC, abstractmethod
 from collections import Counter

@@ -1,7 +1,5 @@
 """Draws a client program, and the events that disturb it, from a seed."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 ``python -m tests.programs`` runs as many programs as you like.
 """
 
-from __future__ import annotations
-
 import gc
 
 import pytest

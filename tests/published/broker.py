@@ -4,8 +4,6 @@ The process exits when raftlog reports that the broker has failed. :mod:`tests.p
 restarts it, as the metadata actor would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

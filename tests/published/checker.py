@@ -25,8 +25,6 @@ An event marked ``doubtful`` may have been undone by a loss that the log is not 
 its offsets must not be reused for other records.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence

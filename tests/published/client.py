@@ -4,8 +4,6 @@ The clients' behaviour is defined by functions in :mod:`plain_clients`, :mod:`tr
 :mod:`keyed_clients` and :mod:`kafka_clients`.
 """
 
-from __future__ import annotations
-
 import _thread
 import importlib
 import os

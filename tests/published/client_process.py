@@ -1,7 +1,5 @@
 """Starts clients as processes, and reads their histories."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The cluster that each case receives: brokers on separate hosts, their clients, and process faults."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from functools import cached_property

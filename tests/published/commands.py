@@ -1,7 +1,5 @@
 """Runs system commands."""
 
-from __future__ import annotations
-
 import subprocess
 
 

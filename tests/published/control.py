@@ -1,7 +1,5 @@
 """Assigns partitions to brokers, in place of the cluster's controller."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Damage to a stopped broker's files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A broker's disk: ext4 in a file, with the faults that disks and file systems have."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

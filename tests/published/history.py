@@ -24,8 +24,6 @@ A value is ``WRITER:NUMBER``, or ``WRITER:TRANSACTION:INDEX:SIZE`` for a record 
 written once.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """A broker's host: an address, a disk, a boot id and a clock of its own."""
 
-from __future__ import annotations
-
 import os
 import re
 import uuid

@@ -5,8 +5,6 @@ reason, the kernel kills everything that it started, and removes its networks, m
 its stdin is closed.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Clients that speak Kafka's protocol: confluent-kafka, which is librdkafka."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Clients of a compacted topic. Their records have keys, and some are deletions, which have no value."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """Manages the hosts and their brokers, and injects faults into both."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

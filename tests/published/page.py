@@ -1,7 +1,5 @@
 """The table of cases in the README beside this file. Runs write their outcomes into it, with ``--page``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Clients that write and read without transactions."""
 
-from __future__ import annotations
-
 import queue
 import random
 import threading

@@ -2,8 +2,6 @@
 process that has already imported everything.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import multiprocessing.forkserver

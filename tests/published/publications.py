@@ -1,7 +1,5 @@
 """References to the published failures of other log systems."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -2,8 +2,6 @@
 brokers where disks are empty, and starts brokers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import threading

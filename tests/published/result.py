@@ -1,7 +1,5 @@
 """The result of a case, as text and as a table row."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

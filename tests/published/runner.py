@@ -2,8 +2,6 @@
 raftlog.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

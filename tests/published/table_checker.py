@@ -11,8 +11,6 @@ went back             the offsets of one read are not in order
 ====================  ========================================================================================
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Container, Mapping, Sequence
 

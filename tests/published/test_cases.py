@@ -1,7 +1,5 @@
 """Runs the cases that `make test-all` includes, each in its own namespaces, and tests the command itself."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

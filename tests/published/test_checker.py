@@ -1,7 +1,5 @@
 """Tests that the checker reports each kind of anomaly in a faulty history, and none in a correct one."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The table of results lists all current cases, and the manual mentions those that failed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.published.cases import load_cases

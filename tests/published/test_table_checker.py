@@ -1,7 +1,5 @@
 """The checker of compacted topics must find each anomaly, and nothing in a good history."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.published.history import Event

@@ -1,7 +1,5 @@
 """Clients that write transactions, and can kill themselves at a chosen step."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

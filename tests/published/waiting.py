@@ -1,7 +1,5 @@
 """Timing helpers for the cases: how long a fault lasts, and how long to wait for a condition."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

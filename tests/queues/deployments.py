@@ -4,8 +4,6 @@ A task runs until its worker begins to stop, so it finishes within ``stop_timeou
 runs longer than that, and is interrupted every time. All tasks finish once a file named ``last`` exists.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

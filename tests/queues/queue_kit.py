@@ -1,7 +1,5 @@
 """Helpers that write and retry a queue's dead letters, and that restart its cluster."""
 
-from __future__ import annotations
-
 from tests.queues.queue_world import TOPIC
 
 DEAD = f"{TOPIC}.dead"

@@ -1,7 +1,5 @@
 """Helpers that use the queues of a simulated cluster through the public API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar

@@ -1,7 +1,5 @@
 """Tests that no argument of a queue is ignored, and that attempts and delays survive a change of leader."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

@@ -4,8 +4,6 @@ By default, a sample of the points at which Ctrl-C can arrive is tested. Set ``I
 one.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

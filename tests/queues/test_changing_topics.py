@@ -1,7 +1,5 @@
 """Tests queues whose topic gets more partitions, or is deleted and recreated, while they are in use."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Tests that each dead letter is retried or removed exactly once, despite concurrent attempts and crashes."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

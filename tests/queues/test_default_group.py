@@ -1,7 +1,5 @@
 """Tests that a caller that names no group gets no other group's outcomes, and creates no unused queue."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

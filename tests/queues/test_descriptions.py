@@ -1,7 +1,5 @@
 """Tests that a queue's description means what it says."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

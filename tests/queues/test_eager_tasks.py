@@ -1,7 +1,5 @@
 """A queue works on an event loop that starts its tasks eagerly."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftlog import aio

@@ -1,7 +1,5 @@
 """Tests in virtual time that ``raftlog health`` names a queue's task that keeps failing."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests in virtual time that a task becomes a dead letter only if the program says so."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import pairwise

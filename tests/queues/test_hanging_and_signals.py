@@ -1,7 +1,5 @@
 """Tests that ``queue.work`` survives functions that hang or exit, and leaves a program's signals working."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

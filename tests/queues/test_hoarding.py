@@ -2,8 +2,6 @@
 is paused and when it feeds a pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -2,8 +2,6 @@
 asyncio tasks when it ends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A mark is a message in which a worker tells the leader that it has started or finished a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for workers that start while the brokers are unavailable."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Iterator

@@ -2,8 +2,6 @@
 ids.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from collections import Counter

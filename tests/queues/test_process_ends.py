@@ -2,8 +2,6 @@
 go to other workers.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a queue delivers each task to one worker, and records the outcome that the worker reports."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterator

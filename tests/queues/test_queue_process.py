@@ -2,8 +2,6 @@
 and each result is written once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator

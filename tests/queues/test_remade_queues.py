@@ -1,7 +1,5 @@
 """Tests that state left over from a deleted topic or queue never affects a new one with the same name."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -2,8 +2,6 @@
 clocks.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests workers that end and start again: ``until="end"``, edited code, and cancelled attempts."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import suppress

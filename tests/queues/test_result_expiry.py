@@ -1,7 +1,5 @@
 """Tests that a result expires a day after its task has ended, and is then never mistaken for None."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.config import DAY_MS

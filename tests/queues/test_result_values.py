@@ -1,7 +1,5 @@
 """Tests which values a task's result may have, and that no part of one is lost."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that a task which one group retries does not run again in the topic's other groups."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the admin operations on individual tasks: listing, describing, retrying and removing them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a stopped queue starts no more tasks, and that stopping does not use up any task's attempts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 An outcome is visible only to the group that produced it, and only until the queue is reset or deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

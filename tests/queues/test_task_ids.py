@@ -2,8 +2,6 @@
 task leads to its successor.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

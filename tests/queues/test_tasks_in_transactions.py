@@ -1,7 +1,5 @@
 """After ``txn.finish``, only the transaction's commit marks a task as done."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests the order in which tasks are delivered: delays, keys, priorities and rate limits."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Tests ``queue.work`` of ``raftlog.aio`` in virtual time. The blocking version follows the same rules."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections import Counter

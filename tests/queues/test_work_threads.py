@@ -1,7 +1,5 @@
 """Tests ``queue.work`` on real threads. Its signal handling is tested in ``tests/cli/test_work.py``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import signal

@@ -2,8 +2,6 @@
 progress.
 """
 
-from __future__ import annotations
-
 import random
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ This list and the tests in ``test_thesis`` together cover the guarantees of the 
 core provides. contributing/DIVERGENCE.md describes where the core departs from the thesis.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 ELSEWHERE: Final[tuple[tuple[str, str, str], ...]] = (

@@ -1,7 +1,5 @@
 """Provides the Raft group under test as a fixture."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.raft.raft_cluster import Cluster

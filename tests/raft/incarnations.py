@@ -2,8 +2,6 @@
 power failure or damage to its journal (WAL).
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

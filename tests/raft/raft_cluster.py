@@ -5,8 +5,6 @@ disk syncs, and which message arrives. The checker compares everything that a no
 actually hold, which the node itself cannot see.
 """
 
-from __future__ import annotations
-
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence

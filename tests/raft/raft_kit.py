@@ -1,7 +1,5 @@
 """A helper that builds a Raft group in which only two voters have a committed entry."""
 
-from __future__ import annotations
-
 from raftlog.raft.raw_node import RawNode
 from tests.raft.raft_cluster import Cluster
 

@@ -4,8 +4,6 @@ Such a replica is *amnesiac*, and may not vote until it has caught up with a lea
 replica *cured* when it may vote again.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 from typing import Any

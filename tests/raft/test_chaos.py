@@ -1,7 +1,5 @@
 """Raft's safety properties with lost, duplicated and reordered messages, crashes and slow disks."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.raft.chaos import Chaos

@@ -2,8 +2,6 @@
 time.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import Busy, ConfigError, NotLeader

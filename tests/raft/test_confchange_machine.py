@@ -5,8 +5,6 @@ lost.
 joint consensus (thesis section 4.3), which it defines independently of the core's code.
 """
 
-from __future__ import annotations
-
 import itertools
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Validation of the Raft core's settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import ConfigError

@@ -1,7 +1,5 @@
 """The configurations in a log follow its appends and truncations."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.raft.confstack import ConfStack, encode_conf

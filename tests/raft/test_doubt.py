@@ -4,8 +4,6 @@ their last write.
 Such a replica gives only a weaker vote, a *consent*, which counts only together with enough other votes.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -2,8 +2,6 @@
 write.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.raft.durability import Durability

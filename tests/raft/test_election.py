@@ -1,7 +1,5 @@
 """Elections: PreVote, votes, leases, CheckQuorum and early campaigns. Each test checks one claim."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

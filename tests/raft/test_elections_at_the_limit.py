@@ -1,7 +1,5 @@
 """Elections in which all remaining voters must agree, and the rules that keep such elections fast."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """A leader sends no heartbeats to followers that are acknowledging entries, unless a read is waiting."""
 
-from __future__ import annotations
-
 from raftlog.raft.types import Heartbeat
 from raftlog.record.frame import FrameKind
 from tests.raft.raft_cluster import Cluster

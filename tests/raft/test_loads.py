@@ -2,8 +2,6 @@
 follower's window.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.raft.progress import ProgressState

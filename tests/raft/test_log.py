@@ -1,7 +1,5 @@
 """The log in memory: batches, trimming and truncation. ``test_machines`` compares it with a plain model."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

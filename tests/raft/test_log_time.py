@@ -2,8 +2,6 @@
 ``log_time``).
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,8 +1,6 @@
 """Hypothesis state machines: quorums, the log and the stack of configurations, each compared with a simple
 model."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 

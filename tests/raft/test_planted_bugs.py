@@ -1,7 +1,5 @@
 """Bugs planted in the core: the random walk must find each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader's view of a follower: the window of messages in flight, and the effect of rejected appends."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.raft.progress import Progress, ProgressState

@@ -2,8 +2,6 @@
 detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

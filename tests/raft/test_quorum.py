@@ -1,7 +1,5 @@
 """Votes are counted among the voters only. ``test_machines`` compares quorums with a plain model."""
 
-from __future__ import annotations
-
 from raftlog.raft.quorum import VoteResult, vote_result
 from raftlog.raft.types import ConfState
 

@@ -1,7 +1,5 @@
 """ReadIndex: reads that a quorum confirms (thesis, section 6.4)."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import NotLeader

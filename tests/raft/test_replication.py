@@ -1,7 +1,5 @@
 """Replication: figures 7 and 8, probing, windows, batching, lost messages, and commits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -2,8 +2,6 @@
 groups.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import Busy

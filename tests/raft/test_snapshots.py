@@ -1,7 +1,5 @@
 """Logs that start after a snapshot: dropping a prefix, followers that need a snapshot, and installing it."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.raft.progress import ProgressState

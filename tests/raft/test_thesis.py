@@ -3,8 +3,6 @@
 Tests are named by section. Claims that are tested elsewhere are listed in ``claims``.
 """
 
-from __future__ import annotations
-
 import importlib
 import itertools
 

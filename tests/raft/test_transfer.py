@@ -1,7 +1,5 @@
 """Leadership transfer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import Busy, ConfigError, NotLeader

@@ -5,8 +5,6 @@ Messages, syncs and new connections take time, and brokers exchange heartbeats a
 ``raftlog.broker.replication.liveness``. Thousands of elections run in a few seconds.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable, Sequence

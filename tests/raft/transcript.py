@@ -6,8 +6,6 @@ asks for, so a script can delay a message or a sync until the moment that matter
 etcd's ``raft/testdata``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

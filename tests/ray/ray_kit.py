@@ -1,7 +1,5 @@
 """A Ray cluster with three brokers, and a schema registry that holds one schema."""
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

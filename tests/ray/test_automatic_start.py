@@ -1,7 +1,5 @@
 """Follows a cluster through automatic starts and rolling restarts, on Ray nodes with separate disks."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 The threshold is set a little above the machine's present use, so the machine never really runs short.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 

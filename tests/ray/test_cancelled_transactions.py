@@ -1,7 +1,5 @@
 """``ray.cancel`` on an async actor that is writing transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

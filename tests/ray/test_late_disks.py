@@ -1,7 +1,5 @@
 """Follows a cluster whose disks arrive late, on Ray nodes with separate disks."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Tests how the workers of ``log.process`` are placed, loaded and replaced on a real Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

@@ -1,7 +1,5 @@
 """A delivery's ``ref`` gives the same outcome as its ``result()``, on one shared Ray cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

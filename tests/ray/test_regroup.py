@@ -1,7 +1,5 @@
 """A pipeline with ``regroup`` runs on pools of Ray actors, through a kill, a stop and a change of stages."""
 
-from __future__ import annotations
-
 import json
 import os
 

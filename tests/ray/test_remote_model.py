@@ -2,8 +2,6 @@
 hangs.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

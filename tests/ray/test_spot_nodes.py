@@ -2,8 +2,6 @@
 cluster.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the commands that watch a cluster, while Ray is down and after it has started again."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

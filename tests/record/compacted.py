@@ -1,7 +1,5 @@
 """Creates batches as compaction leaves them: some records are removed, and the others keep their offsets."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Helpers that build batches as other clients would, including invalid ones."""
 
-from __future__ import annotations
-
 import gzip
 import struct
 

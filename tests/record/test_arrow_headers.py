@@ -1,7 +1,5 @@
 """Columns of headers and timestamps, compared with the codec, which reads record by record."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Batches encoded from columns and arrays equal those encoded from lists."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The batch header: which headers a broker accepts or rejects, and which fields it may change."""
 
-from __future__ import annotations
-
 import struct
 from typing import Any
 

@@ -2,8 +2,6 @@
 batches.
 """
 
-from __future__ import annotations
-
 import random
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Control batches have Kafka's layout, and no other batch is mistaken for one."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

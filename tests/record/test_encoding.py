@@ -1,7 +1,5 @@
 """Tests how keys and values are encoded without a serializer, and ``Record.json``."""
 
-from __future__ import annotations
-
 import enum
 from dataclasses import dataclass
 

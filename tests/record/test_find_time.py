@@ -1,7 +1,5 @@
 """A search by timestamp finds the exact record, even where compaction has removed other records."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.record.batch import TIMESTAMP_TYPE, BatchHeader, Compression, stamped, with_max_timestamp

@@ -1,7 +1,5 @@
 """Records in gzip and snappy, which only other clients write."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,7 +1,5 @@
 """The log frame: its bytes, its chain of checksums, and that any damage is detected."""
 
-from __future__ import annotations
-
 import struct
 from itertools import pairwise
 

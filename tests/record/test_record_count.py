@@ -1,7 +1,5 @@
 """A leader rejects a batch whose number of records differs from the count in its header."""
 
-from __future__ import annotations
-
 import struct
 from contextlib import suppress
 

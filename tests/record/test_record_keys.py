@@ -1,7 +1,5 @@
 """Records without a key are found, whatever the layout of a batch."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Encoding many records at once gives the same batches as one by one, whatever their lengths."""
 
-from __future__ import annotations
-
 import random
 
 import pandas as pd

@@ -2,8 +2,6 @@
 clients.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

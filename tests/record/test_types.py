@@ -1,7 +1,5 @@
 """The record types that users see."""
 
-from __future__ import annotations
-
 import copy
 import pickle
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Records that share one layout are validated in a single step. All other records are left to the codec."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

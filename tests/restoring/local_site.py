@@ -1,7 +1,5 @@
 """Real brokers with an archive in a folder, which can be restored as a whole without Ray."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Helpers for restoring topics and pipelines in a simulated cluster with an archive."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

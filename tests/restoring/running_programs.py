@@ -1,7 +1,5 @@
 """Producers and readers that keep running in threads while an operator makes mistakes."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import subprocess

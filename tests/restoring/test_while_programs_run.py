@@ -3,8 +3,6 @@
 The seed chooses the order of the mistakes, their victims, and how many records lie between them.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

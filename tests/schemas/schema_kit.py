@@ -1,7 +1,5 @@
 """Example schemas and values in Avro, Protobuf and JSON."""
 
-from __future__ import annotations
-
 import json
 import struct
 from datetime import UTC, date, datetime, time

@@ -1,7 +1,5 @@
 """Tests Avro values whose schemas come from a schema registry."""
 
-from __future__ import annotations
-
 import io
 import pickle
 import struct

@@ -1,7 +1,5 @@
 """Tests Avro values written with an older schema, and keys and JSON Schema from a registry."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from datetime import UTC, datetime

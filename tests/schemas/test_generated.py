@@ -3,8 +3,6 @@
 ``python -m tests.schemas.generated`` checks any number of further seeds.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests ``schema="json"``, which infers the columns from the values."""
 
-from __future__ import annotations
-
 import json
 
 import pyarrow as pa

@@ -2,8 +2,6 @@
 separately.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 from datetime import UTC, date, datetime, time, timedelta, timezone

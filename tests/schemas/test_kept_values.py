@@ -2,8 +2,6 @@
 a program has built, and the wording of rejections.
 """
 
-from __future__ import annotations
-
 import json
 import pickle
 from datetime import date

@@ -1,7 +1,5 @@
 """Tests decoding values into columns with a Pydantic model as the schema."""
 
-from __future__ import annotations
-
 import enum
 import json
 import pickle

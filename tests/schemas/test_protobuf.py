@@ -1,7 +1,5 @@
 """Tests decoding Protobuf values into columns."""
 
-from __future__ import annotations
-
 import pickle
 from datetime import UTC, datetime
 from typing import Any

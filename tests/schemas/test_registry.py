@@ -1,7 +1,5 @@
 """Tests a schema registry that is unreachable, slow or requires a login."""
 
-from __future__ import annotations
-
 import json
 import logging
 import pickle

@@ -1,7 +1,5 @@
 """Malformed or hostile values from one writer affect only their own rows, never those of other writers."""
 
-from __future__ import annotations
-
 import json
 import re
 import struct

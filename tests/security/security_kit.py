@@ -1,7 +1,5 @@
 """An example of every native request, with the permissions that it needs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final

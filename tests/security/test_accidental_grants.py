@@ -1,7 +1,5 @@
 """Neither removing the last ACL nor reusing a user's name grants anything unasked."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import ConfigError

@@ -2,8 +2,6 @@
 The test fails if a request has no row here, or if no permission guards it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

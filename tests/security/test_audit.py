@@ -1,7 +1,5 @@
 """Tests the content of the audit log, and how it condenses a flood of events."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from typing import Any

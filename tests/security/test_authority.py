@@ -1,7 +1,5 @@
 """Tests the certificate authority that every process derives from the cluster's secret."""
 
-from __future__ import annotations
-
 import hashlib
 from datetime import UTC, datetime, timedelta
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Tests which quota applies to a client, and how it throttles the client."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.security.client_quotas import (

@@ -1,7 +1,5 @@
 """Retrying a dead letter with forged headers must not copy a record from another topic into the queue."""
 
-from __future__ import annotations
-
 from tests.queues.queue_world import TOPIC, QueueWorld
 
 

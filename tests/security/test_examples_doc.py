@@ -2,8 +2,6 @@
 documented permissions, and fails if any one of them is missing.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 from itertools import groupby

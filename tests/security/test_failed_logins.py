@@ -1,7 +1,5 @@
 """Repeated failed logins cause growing delays, without affecting other users."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.security.login import (

@@ -1,7 +1,5 @@
 """Tests commands of users from whom a part of a pipeline is hidden."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

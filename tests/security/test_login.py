@@ -1,7 +1,5 @@
 """Tests which users may log in with which mechanism, and when a login expires."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator
 from contextlib import suppress
 from typing import Any

@@ -2,8 +2,6 @@
 provider.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import threading

@@ -1,7 +1,5 @@
 """Queue operators need only the permissions that docs/operate/security.md lists."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftlog

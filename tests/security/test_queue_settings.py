@@ -2,8 +2,6 @@
 their behalf.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,8 +2,6 @@
 contain.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

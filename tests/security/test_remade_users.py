@@ -1,7 +1,5 @@
 """Tests a user who is removed and then recreated under the same name."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

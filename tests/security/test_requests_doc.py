@@ -4,8 +4,6 @@ If you add a request, or a field that holds an identity or an amount, answer tha
 it.
 """
 
-from __future__ import annotations
-
 import importlib
 import re
 import uuid

@@ -1,7 +1,5 @@
 """Tests SCRAM against the examples in its RFCs, against itself, and against other implementations."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import hmac

@@ -2,8 +2,6 @@
 users.
 """
 
-from __future__ import annotations
-
 import contextlib
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """A certificate authority without a key usage is accepted, as Kafka's clients accept it."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import threading

@@ -1,7 +1,5 @@
 """Signs tokens as an identity provider does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import jwt

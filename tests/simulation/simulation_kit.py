@@ -1,7 +1,5 @@
 """Histories with one fault each, which the simulator's checker must find."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from simulator.checks.anomalies import Kind

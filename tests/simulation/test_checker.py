@@ -1,7 +1,5 @@
 """The checker finds every kind of anomaly in constructed histories, and none in correct ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

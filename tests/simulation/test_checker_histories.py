@@ -2,8 +2,6 @@
 none in its correct counterpart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The simulator reduces groups to a bare quorum, and detects elections that then take too long."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

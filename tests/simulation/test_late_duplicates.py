@@ -1,7 +1,5 @@
 """Tests which requests may be resent as late duplicates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests the simulated event loop: virtual time, ordering, kills, determinism, and forbidden real I/O."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """The simulated network behaves like TCP."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

@@ -1,8 +1,6 @@
 """Tests the invariant checker's own computations: quorums, overlapping configurations, what retention may
 drop, and what a disk has synced. Also tests the map of damaged entries."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

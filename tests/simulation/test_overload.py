@@ -1,7 +1,5 @@
 """Overloaded brokers become slower, but overload alone does not cause leader changes."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """The command ``python -m simulator``: verdicts, exit codes, shrinking, coverage of faults, and planted
 bugs."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Whole clusters on small disks: no copy fills a disk, and every remedy of the manual frees a full one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

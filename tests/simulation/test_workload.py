@@ -1,8 +1,6 @@
 """A few seeds of the simulator, and bugs planted one at a time, each of which must be found within a few
 seeds."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import Callable

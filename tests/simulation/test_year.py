@@ -1,7 +1,5 @@
 """The simulated year: its short form passes, and each of its checks can fail."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

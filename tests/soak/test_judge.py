@@ -1,7 +1,5 @@
 """Tests that the soak test's judge passes a healthy run, and flags each kind of fault."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the parts of the soak test that measure, record and check, without starting Ray."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import subprocess

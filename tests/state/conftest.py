@@ -1,7 +1,5 @@
 """Provides the partition under test as a fixture."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.state.partition_group import Group

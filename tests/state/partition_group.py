@@ -2,8 +2,6 @@
 entries are then appended and applied.
 """
 
-from __future__ import annotations
-
 from raftlog.raft.types import Entry
 from raftlog.record.batch import check_batch, stamped
 from raftlog.record.codec import encode_batch

@@ -2,8 +2,6 @@
 equal state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests the losses that the metadata keeps."""
 
-from __future__ import annotations
-
 from raftlog.model.losses import OTHER_GROUPS
 from raftlog.state import losses
 from raftlog.state.losses import TOTAL_MAX, Losses

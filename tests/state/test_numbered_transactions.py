@@ -1,7 +1,5 @@
 """Kafka's classic producers run several numbered transactions within one epoch."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

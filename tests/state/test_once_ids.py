@@ -1,7 +1,5 @@
 """The table of committed ids of ``log.once``, whose older ids are packed."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

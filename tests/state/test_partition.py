@@ -1,7 +1,5 @@
 """The partition's state machine: offsets, log start, what halts a replica, and equal states after replay."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,8 +1,6 @@
 """Transactions in a partition: how they begin and end, which records are hidden, and how far readers may
 read."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

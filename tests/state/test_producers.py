@@ -1,7 +1,5 @@
 """Idempotent producers: duplicates, gaps, epochs, expiry, and sequences that wrap around."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import (

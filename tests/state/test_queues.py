@@ -2,8 +2,6 @@
 transactions.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

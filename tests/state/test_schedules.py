@@ -1,7 +1,5 @@
 """A partition's schedules advance only when the batches that contain their tasks are appended."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

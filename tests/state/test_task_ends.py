@@ -1,7 +1,5 @@
 """Tests the record of when a queue's tasks have ended."""
 
-from __future__ import annotations
-
 from raftlog.model.runs import Runs
 from raftlog.state.task_ends import PERIOD_MS, PERIODS_MAX, RANGES_MAX, BeginQueuePeriod, TaskEnds
 

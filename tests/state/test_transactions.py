@@ -1,7 +1,5 @@
 """The state machine of a ``__transactions`` partition: allowed transitions, and equal states after replay."""
 
-from __future__ import annotations
-
 import itertools
 
 import msgspec

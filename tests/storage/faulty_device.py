@@ -5,8 +5,6 @@ errors therefore pass through the kernel's page cache and file system, as those 
 needs root, ``/dev/fuse`` and loop devices.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Helpers that build entries with real batch headers and use a store as a broker does."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import struct

@@ -1,7 +1,5 @@
 """Work that runs in a child process: its result, its errors, and when the process exits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

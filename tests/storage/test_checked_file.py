@@ -1,7 +1,5 @@
 """Identity, manifest and snapshots are written atomically, and damage to them is detected."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -6,8 +6,6 @@ that a crash at that moment would leave, and opens a store on it. Each log must 
 "all that was acknowledged" and "all that was submitted".
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

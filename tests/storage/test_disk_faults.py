@@ -2,8 +2,6 @@
 data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

@@ -1,7 +1,5 @@
 """Failed syncs, with Linux's behaviour: no acknowledged entry is lost, neither before nor after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

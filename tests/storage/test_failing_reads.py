@@ -1,7 +1,5 @@
 """Tests unreadable pages, hanging reads and shortages in the journal and on the real disk."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

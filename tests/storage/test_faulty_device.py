@@ -1,7 +1,5 @@
 """Real brokers on a block device whose reads really fail."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

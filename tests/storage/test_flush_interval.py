@@ -2,8 +2,6 @@
 tests also check what survives a kill and a power failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The background flush writes in small parts, so that it does not delay the syncs of the journal (WAL)."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """A snapshot from the leader replaces a replica's log safely, even if the broker crashes at any step."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

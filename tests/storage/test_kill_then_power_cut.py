@@ -2,8 +2,6 @@
 must sync them before it acknowledges them, because the power may still fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 

@@ -1,7 +1,5 @@
 """The memory that entries use is counted, bounded, and released when a log is removed."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Iterator

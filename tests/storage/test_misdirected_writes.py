@@ -1,7 +1,5 @@
 """Frames with valid checksums in the wrong place, as a misdirected write leaves them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

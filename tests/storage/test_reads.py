@@ -1,7 +1,5 @@
 """Reading a log: by record offset, by index, by time; from memory and from segments."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

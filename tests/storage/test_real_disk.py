@@ -1,7 +1,5 @@
 """The production implementation of ``Disk``, and a store on it."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

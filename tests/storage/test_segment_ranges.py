@@ -1,7 +1,5 @@
 """Compares the searches and sums over segments with plain loops, while a log grows and loses its prefix."""
 
-from __future__ import annotations
-
 import random
 from itertools import takewhile
 

@@ -1,8 +1,6 @@
 """The store as a broker uses it: appends, group commit, reads, segments, snapshots, and new and deleted
 replicas."""
 
-from __future__ import annotations
-
 import asyncio
 
 import msgspec

@@ -1,8 +1,6 @@
 """A Hypothesis state machine compares the store with a list: append, truncate, commit, flush, snapshot,
 drop a prefix, crash, stop."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -2,8 +2,6 @@
 file survives the broker's process, but not a reboot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

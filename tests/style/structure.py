@@ -4,8 +4,6 @@
 are computed from the source alone.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The entries under ``Args:`` and ``Attributes:`` in a docstring name arguments or attributes that exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -110,6 +110,16 @@ def test_guarding_assertions_are_distinguished_from_type_narrowing() -> None:
         assert len(list(guards(ast.parse(guard)))) == 1, guard
 
 
+def test_annotations_are_strings_only_where_that_is_needed() -> None:
+    """Python evaluates annotations on demand, so most files need no import from ``__future__``. It stays
+    where tools such as ``inspect.signature`` would meet a name that exists only for type checkers, and
+    where a comment beside it gives another reason.
+    """
+    texts = {path: path.read_text(encoding="utf-8") for path in (ROOT / "raftlog").rglob("*.py")}
+    with_import = [path for path, text in texts.items() if "\nfrom __future__ import annotations\n" in text]
+    assert [path for path in with_import if "TYPE_CHECKING" not in texts[path]] == []
+
+
 def test_no_file_has_a_path_of_a_developers_machine() -> None:
     refuse(breaches(TEXTS, MACHINE_PATH))
 

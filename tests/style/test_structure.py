@@ -2,8 +2,6 @@
 limit too.
 """
 
-from __future__ import annotations
-
 import ast
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks that messages build their commands with ``raftlog.util.commands``, and that these commands exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A helper that shows how a shell splits a suggested command."""
 
-from __future__ import annotations
-
 import subprocess
 
 

@@ -1,7 +1,5 @@
 """Suggested commands work when copied into a shell, and no output reveals a password."""
 
-from __future__ import annotations
-
 import logging
 import pickle
 import socket

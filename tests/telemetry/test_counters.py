@@ -1,7 +1,5 @@
 """Tests the counters on hot paths, the merging of samples, and the uniqueness of metric names."""
 
-from __future__ import annotations
-
 import re
 
 from raftlog.telemetry import catalogue

@@ -1,7 +1,5 @@
 """Tests structured log lines in the text, logfmt and JSON formats."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

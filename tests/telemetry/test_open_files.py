@@ -1,7 +1,5 @@
 """Tests the count of open files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Every kind of problem that the health check can report is listed, so that it has a metric and an alert."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

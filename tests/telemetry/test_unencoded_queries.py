@@ -1,7 +1,5 @@
 """Tests that a query loses its secrets even if it has characters that would end a valid URL."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.util.visible import redact_secrets

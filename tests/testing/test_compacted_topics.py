@@ -2,8 +2,6 @@
 restarts and is replicated to new brokers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests ``LocalCluster`` and its pytest fixtures in the way that users' tests use them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

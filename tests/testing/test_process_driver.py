@@ -1,7 +1,5 @@
 """Tests ``raftlog.testing.ProcessDriver``, which the tests of joins also use."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import EventTime, Output, State, serde, windows

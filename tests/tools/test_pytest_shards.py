@@ -1,7 +1,5 @@
 """Tests that the shards of ``make test`` together run every test file once."""
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the workflows for GitHub Actions run every long suite of the Makefile, with what it needs."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 

@@ -1,7 +1,5 @@
 """The folder that holds a new name is synced."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

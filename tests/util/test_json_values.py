@@ -1,7 +1,5 @@
 """Tests how Python values become JSON, and that errors name the field and a way that works."""
 
-from __future__ import annotations
-
 import base64
 import json
 import math

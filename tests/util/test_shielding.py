@@ -1,7 +1,5 @@
 """A waiter that gives up on a shielded future neither cancels it nor causes its exception to be logged."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

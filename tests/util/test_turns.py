@@ -1,7 +1,5 @@
 """Tasks that share a TurnBudget do a limited amount of work in each iteration of the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

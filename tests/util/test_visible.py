@@ -1,7 +1,5 @@
 """Untrusted text is escaped wherever it is displayed."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

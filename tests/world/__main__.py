@@ -2,8 +2,6 @@
 changes and faults at once, chosen from a seed.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections.abc import Sequence

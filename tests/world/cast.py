@@ -5,8 +5,6 @@ A killed client restarts as a new client with the next number in its name, becau
 had sent.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Callable, Iterable, Mapping

@@ -5,8 +5,6 @@ The world records each loss as a ``lost`` event, whose field ``saved`` is the ti
 in the archive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from tests.published.history import Event

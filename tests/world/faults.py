@@ -1,7 +1,5 @@
 """Temporary faults. Each function injects one fault and then heals it."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from typing import Final

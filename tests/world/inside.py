@@ -1,8 +1,6 @@
 """Runs one world, for :mod:`tests.world.__main__`: ``python -m tests.world.inside FOLDER SEED MINUTES
 ISOLATED CHANGE…``. ISOLATED is 1 within namespaces, and 0 otherwise."""
 
-from __future__ import annotations
-
 import sys
 import traceback
 from collections.abc import Callable

@@ -13,8 +13,6 @@ strayed               a record is in a different topic from the one to which it 
 ====================  ========================================================================================
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

@@ -2,8 +2,6 @@
 signals.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import sys

@@ -3,8 +3,6 @@ every world covers. ``python -m tests.world.page FOLDER…`` regenerates it from
 ``python -m tests.world --keep FOLDER``.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

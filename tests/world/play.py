@@ -2,8 +2,6 @@
 histories.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

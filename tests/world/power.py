@@ -2,8 +2,6 @@
 on Ray, based on the contents of the disks.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from raftlog.actors.cluster.cluster_archive import now_ms

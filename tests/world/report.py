@@ -1,7 +1,5 @@
 """Reports the result of a run of ``python -m tests.world``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Tests that ``judging`` reports each kind of anomaly in a faulty history, and none in a correct one."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Tests that the table for ``tests.world`` in tests/published/README.md is up to date."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

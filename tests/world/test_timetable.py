@@ -2,8 +2,6 @@
 cluster must survive.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.world import changes, faults

@@ -2,8 +2,6 @@
 terminated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

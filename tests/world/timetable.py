@@ -7,8 +7,6 @@ clients must make progress. Every kind of change occurs once before any kind is 
 network partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from random import Random

@@ -2,8 +2,6 @@
 ``raftlog start --take-over`` does on Ray.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

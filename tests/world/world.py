@@ -2,8 +2,6 @@
 :mod:`tests.world.changes` apply faults and changes to it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

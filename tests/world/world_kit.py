@@ -1,7 +1,5 @@
 """A helper that finds the processes of a stress test."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

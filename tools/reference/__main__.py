@@ -1,7 +1,5 @@
 """The ``python -m tools.reference`` command. It updates the manual and prints the pages that changed."""
 
-from __future__ import annotations
-
 from tools import manual
 from tools.reference.pages import stale
 

@@ -1,7 +1,5 @@
 """Lists the public names for the site's API pages, which mkdocstrings fills from the docstrings."""
 
-from __future__ import annotations
-
 import importlib
 import inspect
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Generates the command reference from the definitions of the CLI."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The docstrings use the roles and literal blocks of reStructuredText, whereas mkdocstrings expects Markdown.
 """
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Generates the reference page for environment variables."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.config.environment import Environment

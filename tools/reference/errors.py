@@ -4,8 +4,6 @@ The cause of an error is taken from its docstring. The remedy is the docstring's
 with "Remedy:", and otherwise the ``hint`` that the class defines.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator
 from functools import cache

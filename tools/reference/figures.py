@@ -11,8 +11,6 @@ such as ``in s``. The page keeps the unit that it already uses if the value is a
 ``%`` for fractions.
 """
 
-from __future__ import annotations
-
 import importlib
 import inspect
 import re

@@ -1,7 +1,5 @@
 """Generates the reference page for the Kafka protocol: supported requests and share group settings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

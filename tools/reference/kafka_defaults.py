@@ -1,7 +1,5 @@
 """Kafka's setting names and defaults, which the settings reference shows next to raftlog's."""
 
-from __future__ import annotations
-
 from typing import Final
 
 KAFKA_DEFAULTS: Final[dict[str, dict[str, str]]] = {

@@ -1,7 +1,5 @@
 """Generates the reference page for limits. Each number refers to a constant, as ``figures.py`` explains."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Converts docstrings and help texts to Markdown that renders the same on git hosts and on the site."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import textwrap

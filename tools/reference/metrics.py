@@ -1,7 +1,5 @@
 """Generates the reference page for metrics from the metric catalogue."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

@@ -1,7 +1,5 @@
 """Assembles the reference pages, and finds the files of the manual that are out of date."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -3,8 +3,6 @@
 ``tests/kafka/test_permissions.py`` checks that the brokers enforce this table.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftlog.security.acls import Operation, Resource

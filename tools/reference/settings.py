@@ -1,7 +1,5 @@
 """Generates the reference page for settings from their docstrings."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The ``python -m tools.release STEP`` command, which runs one step of ``make release``."""
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Helpers for reading the repository that is being released, and for running commands in it."""
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Adapts the README for a package index, where relative links to files in the repository do not work."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

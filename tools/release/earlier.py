@@ -1,7 +1,5 @@
 """Lists the previous releases. The tests of upgrades and the benchmarks start from the latest."""
 
-from __future__ import annotations
-
 from typing import Final
 
 RELEASES: Final = {

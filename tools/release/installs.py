@@ -5,8 +5,6 @@ example program. The last row installs the previous release, and upgrades its cl
 changelog.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fnmatch
 import importlib

@@ -1,7 +1,5 @@
 """Builds the wheel and the sdist of the last commit, and checks them."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """The first and last steps of a release. Together they ensure that the tested commit is the one tagged."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """Maintains what each node with a broker needs besides the broker: a start record and a reservation."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -4,8 +4,6 @@ The controller never waits for a broker here, because an actor on a node that ha
 Brokers start and join in the background, and the controller is woken when they finish.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterable, Mapping

@@ -4,8 +4,6 @@ The broker's server runs on the actor's event loop, and peers and clients connec
 methods here are called by the metadata actor, and by clients that cannot reach the broker's port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

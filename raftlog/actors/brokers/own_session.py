@@ -6,8 +6,6 @@ often share. A broker does nearly all of its work on one thread. Beside a hundre
 threads each, that thread would get a few percent of a CPU.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Why a broker is not running."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

@@ -4,8 +4,6 @@ The command only creates the metadata actor, in a mode in which it can do nothin
 waits for as long as it takes the nodes with the cluster's data to join.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Final
 

@@ -5,8 +5,6 @@ record is in Ray's key-value store rather than in the metadata actor, because ev
 a waiting actor. A second program that starts at that moment would otherwise find no sign of the wait.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from typing import Final

@@ -13,8 +13,6 @@ whenever Ray's head starts, follows these rules from its first attempt. While ei
 for its nodes, the rules also apply to the starts of users (see ``awaited_clusters``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

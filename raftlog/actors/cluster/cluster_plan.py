@@ -1,7 +1,5 @@
 """Plans the start of a cluster that has no running brokers: which brokers to start, and on which nodes."""
 
-from __future__ import annotations
-
 import dataclasses
 import socket
 from collections import Counter

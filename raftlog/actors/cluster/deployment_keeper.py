@@ -1,7 +1,5 @@
 """The metadata actor's part in deployments: it creates the supervisor, and stops programs at a shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

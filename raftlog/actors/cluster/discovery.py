@@ -5,8 +5,6 @@ Those modules use the client themselves, so importing them here would create an 
 the client's modules.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

@@ -12,8 +12,6 @@ The same scan finds the folders of brokers that were replaced or drained. No rec
 but nothing ever deletes these folders, so the health check reports them too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ Preparing a restore can take minutes. During that time, nodes can join and disks
 on those disks is newer than the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping

@@ -1,7 +1,5 @@
 """The report that ``raftlog.start`` gives of how a cluster was started."""
 
-from __future__ import annotations
-
 import msgspec
 
 

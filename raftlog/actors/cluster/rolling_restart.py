@@ -6,8 +6,6 @@ again like any broker that has ended. If the command is interrupted, the cluster
 new brokers side by side, and running the command again finishes the change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Turns the ``data_dir`` argument of ``raftlog.start`` into a path that means the same on every node."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import uuid

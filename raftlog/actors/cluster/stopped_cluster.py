@@ -1,7 +1,5 @@
 """Finds the archive, data directory and start options of a stopped cluster, from files saved on the nodes."""
 
-from __future__ import annotations
-
 from typing import Any, Final
 
 import ray

@@ -7,8 +7,6 @@ and are checked against the directories themselves. Without a record, a start lo
 directory.
 """
 
-from __future__ import annotations
-
 import enum
 import logging
 import os

@@ -4,8 +4,6 @@ Ray evaluates selectors only inside its scheduler. The controller has to know th
 because it pins each broker to the node with its data.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Final

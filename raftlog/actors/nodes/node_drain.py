@@ -8,8 +8,6 @@ Ray reports only the deadline of a drain, not its reason. A drain with a deadlin
 unless the node is a spot instance. A drain without a deadline means that the node is being retired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

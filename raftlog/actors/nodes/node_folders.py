@@ -1,7 +1,5 @@
 """The Ray tasks that inspect and prepare the brokers' folders on a node."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -4,8 +4,6 @@ To *probe* a node is to run a task there that reports the node's raftlog version
 holds. ``broker_processes`` uses the results to start brokers, and passes them on to the controller.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Set

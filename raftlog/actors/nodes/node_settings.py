@@ -5,8 +5,6 @@ environment changes together with the pod's image and mounts. During a rollout, 
 always match the files in its pod.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -6,8 +6,6 @@ shutdown. The newest record therefore counts. Every start needs a majority of th
 least one that has seen the last start or shutdown.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

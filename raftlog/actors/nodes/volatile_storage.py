@@ -1,7 +1,5 @@
 """Finds out whether a directory would lose its files with the machine's memory or with its container."""
 
-from __future__ import annotations
-
 import enum
 import os
 import re

@@ -5,8 +5,6 @@ configuration file of the monitor process (``ray up``), or in the RayCluster obj
 available only on the head node, where the metadata actor runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

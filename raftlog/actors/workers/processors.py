@@ -5,8 +5,6 @@ Each actor runs the same loop that a single process would run. A thread in the c
 actors belong to the job that started them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

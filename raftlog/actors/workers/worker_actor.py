@@ -1,6 +1,6 @@
 """The Ray actor that runs one worker of ``log.process``, and the supervisor's handle to it."""
 
-from __future__ import annotations
+from __future__ import annotations  # Ray would pickle the types in an actor's signatures.
 
 import asyncio
 import re

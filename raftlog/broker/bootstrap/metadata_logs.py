@@ -13,8 +13,6 @@ configuration therefore cannot overrule a newer one, and a start that is rejecte
 forever for votes. The only I/O in this module is reading the logs.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Collection, Mapping
 

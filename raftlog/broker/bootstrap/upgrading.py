@@ -5,8 +5,6 @@ open that directory. The metadata leader raises the feature level (``MetadataSer
 Nothing else is rewritten, because this release reads all earlier formats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.errors import IncompatibleVersion

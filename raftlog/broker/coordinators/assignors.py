@@ -23,8 +23,6 @@ equal subscriptions, per-member quotas give the optimum directly. Otherwise the 
 assignment and cancels negative cycles until none remain.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from heapq import heapify, heappop, heappush, heapreplace

@@ -28,8 +28,6 @@ for a new member whose connection breaks before it has learned its member id. A 
 subscribes to different topics triggers a rebalance.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

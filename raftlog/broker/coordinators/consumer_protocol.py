@@ -5,8 +5,6 @@ versions only append fields, so the fields that are read here have the same posi
 them. Groups with other protocol types, such as Kafka Connect's, use different formats.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

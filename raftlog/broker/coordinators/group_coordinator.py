@@ -69,8 +69,6 @@ The replica that uses this module follows these rules:
   ``due_ms``, and ``connections_lost`` when a connection breaks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Hashable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial

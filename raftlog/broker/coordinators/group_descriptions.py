@@ -1,7 +1,5 @@
 """Describes a consumer group of either protocol, with its members and offsets."""
 
-from __future__ import annotations
-
 from raftlog.broker.coordinators.consumer_protocol import CONSUMER, assigned_partitions, subscribed_topics
 from raftlog.broker.coordinators.group_coordinator import has_reached_target
 from raftlog.broker.coordinators.group_offsets import FindTopic, offset_row

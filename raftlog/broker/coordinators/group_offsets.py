@@ -4,8 +4,6 @@ They determine who may commit offsets, which offsets belong to an open transacti
 ``raftlog.broker.coordinators.group_coordinator`` explains how a replica uses them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeAlias, TypeVar

@@ -5,8 +5,6 @@ months, until their offsets expire. Checking all groups and computing their metr
 too expensive.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.state.groups import GroupsState

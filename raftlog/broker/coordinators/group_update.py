@@ -4,8 +4,6 @@ Such a group may also have members that use the classic protocol (``mixed_groups
 member leaves, they continue as a classic group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final

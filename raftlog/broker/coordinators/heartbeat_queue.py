@@ -1,7 +1,5 @@
 """Collects the heartbeats that arrive at a coordinator, so that those of one group are decided together."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable, Iterator
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ subscriptions. The coordinator then assigns the partitions, if any heartbeat nee
 finally moves each sender towards its target assignment. ``group_coordinator.py`` describes the protocol.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -25,8 +25,6 @@ A classic member sends its usual requests, but in a mixed group they have a diff
 The rules are those of Apache Kafka with ``group.consumer.migration.policy=bidirectional``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Final
 

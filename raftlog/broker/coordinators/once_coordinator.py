@@ -26,8 +26,6 @@ of a finished attempt on to the next one, with a higher epoch. To a partition, t
 transactions of one producer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice

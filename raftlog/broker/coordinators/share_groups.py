@@ -13,8 +13,6 @@ partitions of its topics, unless there are very many. ::
     [   ann, bob, cid   ]         [  ann   ][  bob   ][   cid   ]
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final

@@ -8,8 +8,6 @@ A member that may not see every topic gets only the matching topics that it may 
 each of its heartbeats and stored in the pattern, as in ``re2[orders,payments]:`` followed by the expression.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from functools import lru_cache
 from typing import Any, Final

@@ -81,8 +81,6 @@ The protocol is correct for these reasons:
   the open transaction, and even the entry that began it. The producer gets a new id when it aborts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import Final, NamedTuple

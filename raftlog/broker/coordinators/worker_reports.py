@@ -5,8 +5,6 @@ the state of a processor survives a change of coordinator. A broker that restart
 processors within seconds, but has forgotten those that ended.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from statistics import fmean

@@ -4,8 +4,6 @@ Such an exception is a bug. If it were only logged, a broker could stop compacti
 would notice until its disk was full.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -6,8 +6,6 @@ leader therefore reads each dead letter once, when a count is first requested, a
 the topic and group that its headers name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -8,8 +8,6 @@ queue is replicated, the dead letters are still counted after the processor has 
 restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from typing import Final

@@ -20,8 +20,6 @@ Only the leader of the metadata group waits for other brokers. Any deletion that
 before its last start.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Estimates the time until a broker's disk is full, from the recent history of its free space."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final
 

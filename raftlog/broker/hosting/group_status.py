@@ -11,8 +11,6 @@ Nothing runs in the background. The status is computed when a client or the metr
 thousands of groups, so they are visited in turns (``util/turns.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Iterator

@@ -6,8 +6,6 @@ lacks. A leader also compacts and archives its partition.
 An unexpected exception in one partition is reported, and the loop continues with the other partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterable

@@ -4,8 +4,6 @@ The age is measured in log time from when the record was appended. A record's ow
 because a producer that replays history writes records that look years old.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica

@@ -1,7 +1,5 @@
 """Switches a running cluster to TLS when its setting ``tls`` becomes "required"."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import Final, Protocol

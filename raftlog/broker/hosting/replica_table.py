@@ -1,7 +1,5 @@
 """The table of a broker's replicas, in which requests and Raft messages look up their target."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -5,8 +5,6 @@ deleted. It therefore makes no decision until it has caught up, and tells untrus
 that know the cluster secret, such as other brokers, need no authorization.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 The topics are defined in ``internal_topics.py``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final

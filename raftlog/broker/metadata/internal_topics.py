@@ -5,8 +5,6 @@ is its coordinator. These topics are therefore created once, on first use, and t
 changes. Users cannot create, delete, write or read them.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.errors import InvalidTopic

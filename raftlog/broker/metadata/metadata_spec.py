@@ -2,8 +2,6 @@
 too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.broker.metadata.internal_topics import METADATA_TOPIC

@@ -19,8 +19,6 @@ could take one of them over. The time to place a replica grows with the number o
 number of brokers.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import deque
 from collections.abc import Container, Sequence

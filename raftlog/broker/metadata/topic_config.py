@@ -4,8 +4,6 @@ Running replicas pick up changed settings. The exceptions are the settings in th
 fixed when a replica is created.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ Clients poll for metadata while partitions have no leader, which may affect thou
 Only the rows that have changed since the previous response are therefore rebuilt.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -9,8 +9,6 @@ The criteria are, in order of priority (later ones only break ties):
 5. Keep the current voters, especially the leader.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ computed less often, by a refresh that takes turns with the broker's other work 
 :mod:`raftlog.telemetry.catalogue` explains what the metrics mean.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -12,8 +12,6 @@ There may be thousands of groups, so they are visited in turns (``util/turns.py`
 change between two visits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Downloads the archived records that fetches are about to read, so that a fetch can wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -3,8 +3,6 @@
 ``retention.py`` has the rules, and explains why the leader also rolls old segments.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

@@ -14,8 +14,6 @@ transaction is open. If it starts from a snapshot in which one is open, it must 
 its log, which it does once, when it leads the partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

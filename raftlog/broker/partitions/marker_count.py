@@ -1,7 +1,5 @@
 """Counts the offsets of a partition that hold no record, so that the number of its records can be shown."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import Final
 

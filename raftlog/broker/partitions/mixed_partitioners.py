@@ -7,8 +7,6 @@ because a producer may choose any partition. Instead, leaders sample the keys th
 A key that fits neither rule shows that a producer chooses partitions itself, and so matches by chance.
 """
 
-from __future__ import annotations
-
 import math
 import zlib
 from collections.abc import Iterable

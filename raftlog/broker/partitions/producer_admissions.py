@@ -18,8 +18,6 @@ names. Such a marker invalidates the response, and the leader asks again. An adm
 producer's next marker or the end of the leadership.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.broker.partitions.record_replica import RecordReplica

@@ -1,7 +1,5 @@
 """The base class through which compaction, archiving and task delivery access a partition replica."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Any, Final
 

@@ -9,8 +9,6 @@ The reader itself decides whether it has missed a deletion (``client/consumer/mi
 only the reader knows when it began to read.
 """
 
-from __future__ import annotations
-
 from raftlog.broker.partitions.record_replica import RecordReplica
 from raftlog.net.rpc_records import RemovedTombstones
 from raftlog.state.partition import NoteCompaction

@@ -1,7 +1,5 @@
 """Builds the storage settings for a new replica of a topic partition."""
 
-from __future__ import annotations
-
 from raftlog.config import TopicConfig
 from raftlog.raft.types import ConfState
 from raftlog.state.image import Topic

@@ -20,8 +20,6 @@ their latest state (the metadata and the coordinators) delete the log below thei
 proposal.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass

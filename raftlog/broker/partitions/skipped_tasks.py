@@ -1,7 +1,5 @@
 """Records in the cluster's metadata how many unfinished tasks each queue loses when records are deleted."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.broker.partitions.host import PartitionHost

@@ -5,8 +5,6 @@ out. The leader switches to the new volumes only after ``SetVolumes`` is committ
 decides whether a queue was opened before or after the removal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

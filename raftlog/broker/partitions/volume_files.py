@@ -4,8 +4,6 @@ Compaction, archiving and the recovery from lost records all build new files thr
 docstring of ``compaction`` describes the steps by which all replicas switch to them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence

@@ -1,7 +1,5 @@
 """Applies retention to the records in a partition's volumes (see ``retention`` for the rules)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

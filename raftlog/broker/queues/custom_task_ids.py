@@ -6,8 +6,6 @@ state. The state is kept until the task is finished, and then for at least a day
 producer table is full.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from itertools import islice
 from typing import Final

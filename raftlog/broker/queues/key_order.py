@@ -7,8 +7,6 @@ if the rate limit makes it wait. A queued task takes eight bytes, so one key can
 a key never wait.
 """
 
-from __future__ import annotations
-
 import math
 from array import array
 from collections.abc import Iterable, Mapping

@@ -7,8 +7,6 @@ its workers is still found eventually: counted tasks are redelivered alone until
 it is among the oldest.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

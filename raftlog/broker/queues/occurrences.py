@@ -5,8 +5,6 @@ Cron expressions behave as in Debian's cron, including on daylight saving transi
 fixed hour and minute fires once on such a day, and others follow the wall clock. ``cronsim`` evaluates them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, tzinfo

@@ -1,7 +1,5 @@
 """Orders the tasks of a queue by priority, highest first, and then by age, oldest first."""
 
-from __future__ import annotations
-
 from raftlog.model.runs import Runs
 
 

@@ -15,8 +15,6 @@ written, and an unprocessed backlog is never rewritten. A daily sweep rewrites e
 can be removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ of the queue apart from earlier ones. It also removes a *placeholder* queue that
 terms are defined in ``raftlog/state/queues.py``.
 """
 
-from __future__ import annotations
-
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.partitions.record_replica import ignore_result
 from raftlog.broker.replication.replica import Done

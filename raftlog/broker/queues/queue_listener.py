@@ -1,7 +1,5 @@
 """The interface through which one partition of a queue reports to the broker-wide ``TaskQueue``."""
 
-from __future__ import annotations
-
 from typing import Final, Protocol
 
 from raftlog.model.runs import Runs

@@ -5,8 +5,6 @@ for *permits*, and is told when it may use them. Requests are served in arrival 
 all the tasks gets the whole rate.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

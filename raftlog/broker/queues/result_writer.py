@@ -7,8 +7,6 @@ is necessary because, if a power failure truncated this log, the old sequence nu
 used for other results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ The log records which occurrences have been handled (``raftlog/state/schedules.p
 no handover to its successor, and a deposed leader that has not noticed yet cannot commit anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import suppress

@@ -5,8 +5,6 @@ commands that make an outcome durable: a task has finished, has failed an attemp
 transaction. It responds to the worker once the command has committed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping

@@ -4,8 +4,6 @@ The notes are kept only in the leader's memory. After a change of leader, each t
 note. This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

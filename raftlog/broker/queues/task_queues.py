@@ -14,8 +14,6 @@ The worker's tasks are then redelivered. Tasks that it has not started are redel
 any case, since it may be paused or hanging. The per-partition state is in ``deliveries``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Container, Iterable, Iterator, Sequence

@@ -14,8 +14,6 @@ are tracked separately from states: a task stays leased to its worker while its 
 returns to HELD if that fails.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Final
 

@@ -4,8 +4,6 @@ Deadlines are stored per offset range, so a million consecutive tasks, which a w
 numbers, cost as little as one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from heapq import heappop, heappush
 from typing import Final

@@ -1,7 +1,5 @@
 """A broker's state for one queue worker, and for the long poll with which that worker waits for tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any, Final, Protocol

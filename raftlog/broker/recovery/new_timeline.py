@@ -5,8 +5,6 @@ partition must not reuse their offsets. It therefore skips one range of offsets 
 since its last entry, which covers whatever was lost in any of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 

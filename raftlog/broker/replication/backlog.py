@@ -5,8 +5,6 @@ or elect another leader, which would add to the load. Brokers therefore report t
 heartbeats, so that a peer that is waiting for a response knows whether it may still arrive.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.broker.replication.scheduler import ReplicaScheduler

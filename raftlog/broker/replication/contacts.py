@@ -14,8 +14,6 @@ Only the voters therefore have work that grows with the cluster. Two brokers may
 each states in its heartbeats which rate it needs, and the higher rate wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Set
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ fields.
 The event names are machine-readable and stable. They are listed in docs/operate/monitor.md.
 """
 
-from __future__ import annotations
-
 import logging
 
 from raftlog.broker.replication.peers import Address

@@ -7,8 +7,6 @@ new connection, and so does a new hub, so nothing is lost with a broken connecti
 If the hub cannot reach a broker, the other metadata voters relay that broker's updates.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Set
 from typing import Final

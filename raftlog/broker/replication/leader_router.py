@@ -5,8 +5,6 @@ broker, the request is passed, without being encoded, to the same handler that s
 are not checked on either path: a caller that acts for a client must already have checked them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeAlias, TypeVar

@@ -11,8 +11,6 @@ known, because some Kafka clients never use a partition again after one response
 (librdkafka#5430). Addresses are kept too, even across a restart of this broker (librdkafka#5511).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import Final

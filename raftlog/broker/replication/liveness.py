@@ -26,8 +26,6 @@ A replica may stay quiesced only while all brokers that it relies on are heard f
 immediately.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 from collections.abc import Callable, Collection, Iterable, Mapping

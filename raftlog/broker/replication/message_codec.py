@@ -9,8 +9,6 @@ Everything that a peer sends is validated here, including types, so the Raft cor
 messages.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -13,8 +13,6 @@ cluster, an old copy and a broker that is behind could elect a leader before any
 therefore compares the disks first (``bootstrap/metadata_logs.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -14,8 +14,6 @@ epoch) wins. Addresses are supplied by the process that starts the brokers, exch
 (``gossip.py``), and stored on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -2,8 +2,6 @@
 after it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.broker.replication.replica import M

@@ -5,8 +5,6 @@ replicas are processed after the input of this iteration has been read. As a res
 share a network frame, and all new entries share a write.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

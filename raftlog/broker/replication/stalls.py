@@ -4,8 +4,6 @@ A *stall* is the time by which the loop runs a timer late. The timer is that of 
 ``liveness.py``, so a stall is measured too short by at most one heartbeat interval.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

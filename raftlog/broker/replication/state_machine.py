@@ -1,7 +1,5 @@
 """The replicated state machine behind a replica."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol, Self
 

@@ -4,8 +4,6 @@ recovery.
 ``raftlog recover`` starts a new timeline when a Raft group has permanently lost its majority.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.storage.replica_log import RecoveredLogState

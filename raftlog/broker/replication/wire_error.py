@@ -1,7 +1,5 @@
 """Encodes the error of one part of a request, for a response to a client or another broker."""
 
-from __future__ import annotations
-
 from raftlog.errors import Busy, DamagedData, RaftlogError, StorageFailed
 from raftlog.net.rpc import WireError
 from raftlog.util.wire_errors import to_wire

@@ -4,8 +4,6 @@ New partitions are added to a topic immediately. A new replication factor or a b
 stored in the metadata, and the controller then moves the replicas.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Turns a user's consents to losses into a command of the metadata (see ``model/consents.py``)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

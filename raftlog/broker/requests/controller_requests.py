@@ -3,8 +3,6 @@
 Each response contains only what has changed since the previous one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Each request names a partition of an internal topic. If this broker's replica of
 it decides on the request. Otherwise the response names the leader.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Dispatches each request that reaches a broker's server to the handler for its type."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

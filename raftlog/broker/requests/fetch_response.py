@@ -1,7 +1,5 @@
 """Builds the response to a fetch request of raftlog's own protocol, one read at a time."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 import msgspec

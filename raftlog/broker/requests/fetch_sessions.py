@@ -5,8 +5,6 @@ the session is lost too. Partitions beyond the limit are not remembered. The nex
 of them even if there are no records, and the consumer requests them again after a pause.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, Final

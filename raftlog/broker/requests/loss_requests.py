@@ -1,7 +1,5 @@
 """Handles the metadata leader's requests that accept losses, and store and acknowledge their reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol

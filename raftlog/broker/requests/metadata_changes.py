@@ -1,7 +1,5 @@
 """Decides requests that change the metadata, on the leader of the metadata group."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Handles the requests that read the cluster's metadata, or add topics, producers and brokers to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any

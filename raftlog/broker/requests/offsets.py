@@ -1,7 +1,5 @@
 """Looks up offsets: the start and end of a partition, and its first record at or after a timestamp."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Handles the requests of other brokers: for the bytes that repair a replica, and for the steps of a cut."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, Protocol

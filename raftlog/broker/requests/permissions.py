@@ -15,8 +15,6 @@ For each request, ``contributing/REQUESTS.md`` lists whose identity it names, ho
 fields can cause, and what state it leaves behind.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -4,8 +4,6 @@ The metadata leader also removes old cuts (cluster snapshots). Both activities t
 cut cannot be removed while a request is giving it a name.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Handles the requests that show what groups and processors are doing."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

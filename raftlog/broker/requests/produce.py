@@ -6,8 +6,6 @@ may therefore be sent in parts, one for each event loop iteration in which batch
 there is one part, because the batches of a request are replicated and synced together.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.broker.replication.scheduler import ReplicaScheduler

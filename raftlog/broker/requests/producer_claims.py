@@ -7,8 +7,6 @@ coordinator must therefore confirm that the transaction is open, that the group 
 it, and that it belongs to a transactional id that the user may write to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Handles the requests of operators who inspect and manage queues."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress

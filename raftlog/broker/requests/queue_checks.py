@@ -1,7 +1,5 @@
 """The checks that the requests of a queue's workers and of its operators share."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Final
 

@@ -12,8 +12,6 @@ apply:
   be allowed to write to it, and to create it if it does not exist (``queue_settings_guard``).
 """
 
-from __future__ import annotations
-
 from raftlog.broker.metadata.access import AccessControl
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.errors import ConfigError

@@ -9,8 +9,6 @@ tell that from a change. Only the leader of partition 0 can, because every chang
 brokers therefore fetch the settings from that leader, instead of believing a user who lacks the permissions.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import Final, Protocol
 

@@ -5,8 +5,6 @@ list of the aborted transactions among them. The bytes are the same as for any o
 markers and aborted records, which the consumer must skip.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Answers a request with the result of a callback or of a coroutine."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any

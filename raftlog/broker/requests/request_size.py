@@ -1,7 +1,5 @@
 """Limits the number of items in a user's request, because other clients wait while a broker handles it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Serves the requests with which a client copies topics from the archive (``raftlog.net.rpc_restores``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Protocol

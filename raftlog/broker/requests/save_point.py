@@ -3,8 +3,6 @@
 Both the native protocol and the Kafka protocol use this module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Final

@@ -1,7 +1,5 @@
 """Handles the requests that set, describe and delete schedules."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Handles requests about security settings, users, ACLs and quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final, Protocol, TypeAlias
 

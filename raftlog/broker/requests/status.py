@@ -7,8 +7,6 @@ entries. The status lists them with the reason until they are repaired (``recove
 or the metadata group replaces them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

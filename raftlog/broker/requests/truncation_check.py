@@ -8,8 +8,6 @@ same record, and the same records before it. If the term differs or the log is s
 log agree only up to the log's last entry with that term or a lower one.
 """
 
-from __future__ import annotations
-
 from raftlog.broker.partitions.partition_replica import PartitionReplica
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE
 from raftlog.errors import LogTruncated

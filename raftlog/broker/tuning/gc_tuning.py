@@ -1,7 +1,5 @@
 """Tunes how often Python's cyclic garbage collector runs in a broker process."""
 
-from __future__ import annotations
-
 import gc
 from typing import Final
 

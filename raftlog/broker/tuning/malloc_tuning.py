@@ -5,8 +5,6 @@ burst of records and whenever a topic is deleted. For the next records, the kern
 zero every page again, which takes seven times as long as copying the records.
 """
 
-from __future__ import annotations
-
 import ctypes
 from typing import Final
 

@@ -4,8 +4,6 @@ Each partition that is being written keeps its newest segment open, and many she
 processes with a limit of only 1,024.
 """
 
-from __future__ import annotations
-
 import resource
 from contextlib import suppress
 from typing import Final

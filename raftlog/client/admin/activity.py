@@ -3,8 +3,6 @@
 Each broker receives only a few requests, regardless of the number of topics.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Combines what the brokers know about the certificates of Kafka clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.client.admin.display import Description

@@ -1,7 +1,5 @@
 """Gives up records that cannot be read, with the consent of a user."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Collects the numbers of dead letters of all groups from the brokers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Sequence

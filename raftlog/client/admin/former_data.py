@@ -1,7 +1,5 @@
 """Describes what earlier clusters and removed brokers have left on the nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.client.admin.display import Description

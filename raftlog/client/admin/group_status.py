@@ -2,8 +2,6 @@
 dead letters.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial

@@ -5,8 +5,6 @@ health``. A check sends a few requests to each broker and coordinator, and large
 often.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

@@ -3,8 +3,6 @@
 If such a group lost its offsets while the records remain, its next run would write every result again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import AsyncExitStack

@@ -4,8 +4,6 @@
 wrappers around them (``sync_methods.py``).
 """
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable

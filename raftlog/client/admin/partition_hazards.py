@@ -3,8 +3,6 @@
 The check runs in the client. For Kafka's clients, the brokers enforce only the rule for compacted topics.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Describes the losses that wait for a user's consent."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Keeps, names and lists restore points: the cuts (cluster snapshots) that a cluster's archive retains."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import datetime
 from typing import Final

@@ -1,7 +1,5 @@
 """Computes broker and partition throughput from two successive descriptions of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

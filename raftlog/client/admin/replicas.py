@@ -5,8 +5,6 @@ follower's own broker knows about its disk and any damage. The reported reason i
 source names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal, TypeAlias
 

@@ -3,8 +3,6 @@
 All methods are asynchronous and run on the cluster client's event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Mapping

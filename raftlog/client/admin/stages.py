@@ -1,7 +1,5 @@
 """Presents a ``log.process`` pipeline as one unit, although each ``regroup`` stage has its own group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Reads how far the state of a pipeline has got in its sources, without loading that state."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

@@ -2,8 +2,6 @@
 code.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from raftlog.client.cluster.cluster_client import ClusterClient

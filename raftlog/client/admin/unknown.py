@@ -4,8 +4,6 @@ A display that keeps polling still lists the names from its last description whi
 ``…_without_…`` functions remove everything else from such a description.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -5,8 +5,6 @@ cannot tell such a process from a slow producer, so the client says which of the
 :mod:`raftlog.net.activity` for the broker's side.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Final

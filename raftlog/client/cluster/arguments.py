@@ -1,7 +1,5 @@
 """Rejects user arguments that cannot be encoded in a request."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, Final, TypeGuard
 

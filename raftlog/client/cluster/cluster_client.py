@@ -6,8 +6,6 @@ It queries all brokers that host these partitions concurrently, and merges their
 broker dies, the new leaders of its hundreds of partitions are therefore found together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

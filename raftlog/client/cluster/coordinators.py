@@ -5,8 +5,6 @@ The name of a group, or a transactional id, hashes to a partition. That partitio
 and is found like any other leader (:meth:`raftlog.client.cluster.cluster_client.ClusterClient.call_leader`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, TypeAlias
 

@@ -1,7 +1,5 @@
 """A coroutine that is created only when the I/O thread starts it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any
 

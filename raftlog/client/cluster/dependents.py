@@ -4,8 +4,6 @@ Their handles may be garbage-collected long before these requests finish, or tog
 cluster client therefore keeps its own references to their cores, and closes them before its connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

@@ -12,8 +12,6 @@ Records are delivered within their own timeout, however long that is. If any are
 having been told, the process ends with code 1.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import logging

@@ -7,8 +7,6 @@ descriptors at /dev/null instead of freeing them, because the inherited socket o
 descriptors later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ Without a warning the problem would stay hidden for minutes, while requests are 
 freed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """The base class of blocking and asynchronous handles, which tracks whether a handle may still be used."""
 
-from __future__ import annotations
-
 import logging
 import os
 import socket

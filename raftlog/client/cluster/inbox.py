@@ -7,8 +7,6 @@ appends to the inbox, which is atomic: before the append nothing has happened, a
 certain to be done. Everything else happens on the loop's thread, which is never interrupted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import threading

@@ -1,7 +1,5 @@
 """The base class of blocking handles whose work is done by a core object on the I/O thread."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 

@@ -5,8 +5,6 @@ own when needed. The child never frees the inherited loop: parent and child shar
 freeing it would unregister sockets that the parent is still waiting on.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import atexit

@@ -9,8 +9,6 @@ The metadata group has no leader without a majority of its voters, no matter how
 running.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Mapping, Sequence

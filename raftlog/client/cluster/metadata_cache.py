@@ -6,8 +6,6 @@ version is the applied index of the metadata group. For a partition's leader, th
 term has at most one leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Final, Protocol
 from weakref import WeakSet

@@ -3,8 +3,6 @@
 This module imports neither Ray nor pydantic, because the readiness probe reads the file too.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Final

@@ -6,8 +6,6 @@ has no deadline, and must not end because one of its lookups has timed out. Such
 thread. Their timeouts then only determine how often a warning is logged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Iterator

@@ -9,8 +9,6 @@ Log is garbage-collected, its client therefore stays connected for a while as a 
 takes over. A client belongs to one Log at a time, so closing a Log never affects another.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import contextlib

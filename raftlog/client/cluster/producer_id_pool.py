@@ -6,8 +6,6 @@ such as one per Ray task, therefore do not need thousands of ids, each of which 
 remember for a day. An id belongs to one producer at a time, and a forked child inherits none from its parent.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Final, NamedTuple, Protocol, TypeAlias
 from weakref import WeakValueDictionary

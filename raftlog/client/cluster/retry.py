@@ -4,8 +4,6 @@ tenacity's own ``stop_after_delay`` and ``wait_random_exponential`` use the real
 generator, so a simulation could not be reproduced from its seed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -13,8 +13,6 @@ Nothing is closed, and nothing is raised in the program's code, which could mist
 of a task.
 """
 
-from __future__ import annotations
-
 import _thread
 import asyncio
 import concurrent.futures

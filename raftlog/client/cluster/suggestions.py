@@ -4,8 +4,6 @@ The candidates are the names that brokers list for this client, so users never s
 allowed to describe.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable

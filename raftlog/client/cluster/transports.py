@@ -1,8 +1,6 @@
 """The transports by which a client reaches brokers: TCP streams to their ports, or calls of their Ray
 actors."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Notifies the actor transport of the program's calls, for which alone it may attach this process to Ray."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

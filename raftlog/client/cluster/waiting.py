@@ -5,8 +5,6 @@ Otherwise callbacks would pile up, because a program may poll an idle topic a hu
 years.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The asyncio table, which runs ``client.consumer.table_follower`` on the user's event loop."""
 
-from __future__ import annotations
-
 from types import TracebackType
 from typing import Any, Self
 

@@ -10,8 +10,6 @@ position also skips offsets whose records compaction has removed, moving to the 
 the batch.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections import deque

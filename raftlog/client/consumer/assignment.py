@@ -12,8 +12,6 @@ CPython runs signal handlers only at the start of a function, after a call, and 
 iteration. Code that relies on this has a comment saying that no function call may follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import OrderedDict

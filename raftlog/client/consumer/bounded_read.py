@@ -7,8 +7,6 @@ other owner of the member's topics until a new heartbeat has arrived from it. A 
 its session expires, and its partitions then move to the remaining members.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from typing import Final

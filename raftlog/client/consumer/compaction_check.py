@@ -4,8 +4,6 @@ Compaction may then have removed a key's record in favour of a newer one beyond 
 that stopped there would have neither. A reader has every key once it has read as far as compaction has come.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

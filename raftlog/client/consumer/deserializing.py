@@ -1,7 +1,5 @@
 """Calls a consumer's ``value_deserializer``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -5,8 +5,6 @@ function calls. An exception from a signal handler can therefore never leave a s
 ``assignment`` on interrupts).
 """
 
-from __future__ import annotations
-
 import threading
 import weakref
 from typing import Any, Protocol

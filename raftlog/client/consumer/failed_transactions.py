@@ -10,8 +10,6 @@ announced to all group members of the process, and matters only to those that ar
 transaction with the same transactional id.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ only partitions that are not already pending, and a response lists only those wi
 a partition gets a new number. A response that races with a seek carries the old number, and is ignored.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -10,8 +10,6 @@ fetched from that leader, and the old leader's response is ignored. The producer
 (``producer.sender``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial

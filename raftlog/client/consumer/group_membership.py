@@ -19,8 +19,6 @@ A fenced member rejoins under a new id once the consumer has given up its lost p
 wait for it in the meantime. All state here is changed on the event loop, and other threads only read it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ The code that waits, and the loop that returns records one by one, are in ``sync
 ``aio.consumer``.
 """
 
-from __future__ import annotations
-
 import weakref
 from functools import partial
 from typing import Any, Final

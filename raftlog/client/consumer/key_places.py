@@ -5,8 +5,6 @@ first misplaced key makes the table reload and remember the partition of each ke
 because that key may have had a tombstone in its other partition, of which the rows keep no trace.
 """
 
-from __future__ import annotations
-
 from typing import Final, Protocol, get_args
 
 from raftlog.record.partitioner import PartitionerName, hash_keys

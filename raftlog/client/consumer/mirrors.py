@@ -3,8 +3,6 @@
 ``raftlog.model.mirror_notes`` defines their format.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -13,8 +13,6 @@ Until a group's position has passed the "needed from" offset, the group stores t
 its commits, as a *note*. This prevents a false alarm if the group restarts during its first read.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, TypeVar
 

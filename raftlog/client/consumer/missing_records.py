@@ -1,7 +1,5 @@
 """Builds the errors of a reader whose next records no longer exist, each with advice that fits the reader."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.client.consumer.missed_tombstones import MissedTombstones

@@ -16,8 +16,6 @@ until the program's own calls show that it has discarded them:
 Only the consumer's thread or task uses the objects of this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from typing import Final, NamedTuple, Protocol
 

@@ -9,8 +9,6 @@ A response always has a whole batch, and an empty buffer is always refilled, so 
 consumer can therefore hold one batch for each partition beyond the limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 

@@ -12,8 +12,6 @@ not repeat that, because overlapping transactions could keep it waiting for ever
 snapshot across partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

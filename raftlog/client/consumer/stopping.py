@@ -14,8 +14,6 @@ frame. A frame would keep the function's variables alive, and a consumer that th
 then stay in its group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

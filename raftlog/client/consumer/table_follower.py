@@ -8,8 +8,6 @@ were lost, or tombstones were removed before they were read, the topic is reload
 until the new ones are complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Keys and values are stored as raw bytes, and deserialised on each access. A tabl
 has a known size, and mutating a returned value does not change the table.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from abc import abstractmethod

@@ -10,8 +10,6 @@ record into the inbox (``client.cluster.inbox`` explains why). Everything else b
 pass of the sender (a *turn*) begins by moving records from the inbox into batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The producer's batches, and the queue of each partition."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from math import inf

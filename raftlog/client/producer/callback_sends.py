@@ -4,8 +4,6 @@ A callback runs on the event loop, and cannot block there until the topic's meta
 gets a Delivery immediately, and the records are buffered once the topic is loaded.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Awaitable, Callable, Iterator, Sized
 from dataclasses import dataclass

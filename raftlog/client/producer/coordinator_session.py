@@ -1,7 +1,5 @@
 """What a transactional producer knows about its standing with the transaction coordinator."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.client.cluster.metadata_cache import PartitionView

@@ -6,8 +6,6 @@ Partitions that need enlisting while an enlist request is in flight go into the 
 records are batched in the meantime.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final

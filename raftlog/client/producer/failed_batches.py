@@ -1,7 +1,5 @@
 """Keeps the failures that a producer's next ``flush`` or ``close`` has to report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 

@@ -12,8 +12,6 @@ has a *gate* of its own. A call reads the gate once, when it begins, and passes 
 A gate never opens again. A producer without transactions has a single gate, which closes with the producer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import TracebackType
 from typing import Final, Self, TypeAlias

@@ -1,7 +1,5 @@
 """Validates the record headers that users pass, and computes their size."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeAlias
 

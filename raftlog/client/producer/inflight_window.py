@@ -20,8 +20,6 @@ so its caller gets an *indeterminate* error instead.
 This module has no clock, no event loop and no threads.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import insort
 from collections.abc import Callable

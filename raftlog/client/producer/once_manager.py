@@ -6,8 +6,6 @@ discards them instead of sending them. Its commit fails if one of their topics i
 because the earlier attempt cannot have written to that topic.
 """
 
-from __future__ import annotations
-
 import copy
 import logging
 from collections.abc import Callable, Mapping

@@ -2,7 +2,7 @@
 regardless of their partitions.
 """
 
-from __future__ import annotations
+from __future__ import annotations  # Some types here cannot be evaluated at run time.
 
 from collections.abc import Callable, Sequence
 from functools import partial

@@ -6,8 +6,6 @@ partition. After it is closed, the next producer in the process reuses the ident
 (``transaction_manager``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, Protocol, TypeAlias
 

@@ -1,7 +1,5 @@
 """Finishes queue tasks as part of a user's transaction, and writes their results in the same transaction."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Protocol

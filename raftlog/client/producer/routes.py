@@ -1,7 +1,5 @@
 """What a producer knows about a topic, and the batches that are on their way into its buffer."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from raftlog.client.cluster.cluster_client import is_beyond, partition_of

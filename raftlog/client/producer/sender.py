@@ -14,8 +14,6 @@ Everything runs on the event loop, in callbacks, and there is no task per batch.
 If a topic is deleted and recreated, its unacknowledged batches go to the new topic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -3,8 +3,6 @@
 The group's coordinator or the tasks' leader holds the change, and applies it if the transaction commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import NamedTuple, Protocol, TypeAlias

@@ -13,8 +13,6 @@ does not know whether its transaction has committed, and these rules apply:
   may be a repetition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

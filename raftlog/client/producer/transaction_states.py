@@ -17,8 +17,6 @@ If an idle producer fails to abort an unused transaction, it goes from READY to 
 again.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Final

@@ -14,8 +14,6 @@ The first task that wakes up admits all sends that woke up with it. If each task
 tasks with the same key would keep queueing behind each other, long after the buffer has drained.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import itertools

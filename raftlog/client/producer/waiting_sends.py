@@ -5,8 +5,6 @@ Waiting happens only on the event loop. A thread that has to wait runs one of th
 records instead (see :class:`Withdrawal`).
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager

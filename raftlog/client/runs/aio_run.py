@@ -1,7 +1,5 @@
 """The asyncio handle for a run, a multi-step program that can be resumed."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable
 from types import TracebackType

@@ -1,7 +1,5 @@
 """Computes a digest of a step's arguments, so that a resumed run can notice that they have changed."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable, Mapping, Sequence

@@ -2,8 +2,6 @@
 and commits new ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

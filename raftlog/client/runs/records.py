@@ -8,8 +8,6 @@ deletes the result. Results with no head before them are ignored. Since retentio
 first, all results of a run expire at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field

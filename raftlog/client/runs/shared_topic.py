@@ -3,8 +3,6 @@
 A run's results move to its own topic when that topic is created, in the run's first transaction.
 """
 
-from __future__ import annotations
-
 import logging
 import zlib
 from typing import Final

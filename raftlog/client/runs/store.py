@@ -7,8 +7,6 @@ Renewal repeats while the run is open, so retention counts from the run's last u
 client's clock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

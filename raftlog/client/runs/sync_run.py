@@ -2,8 +2,6 @@
 thread.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 from collections.abc import Callable

@@ -5,8 +5,6 @@ A run's topic is *spent* if the run has ended, or if retention has deleted the s
 new one. Any client may therefore delete it by id at any later time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

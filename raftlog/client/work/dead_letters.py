@@ -7,8 +7,6 @@ worker that reaches that record. If a dead letter is too large, the topic's size
 that is not enough, the dead letter stores only the record's location.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Sequence

@@ -2,8 +2,6 @@
 new ones (``deployment/old_failures.py``).
 """
 
-from __future__ import annotations
-
 import threading
 import zlib
 from collections.abc import Callable, Iterable

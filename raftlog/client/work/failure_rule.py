@@ -4,8 +4,6 @@ A call that fails is repeated until it succeeds. Its record becomes a dead lette
 because a failure that hits some records looks the same whether they are bad or their service is down.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass

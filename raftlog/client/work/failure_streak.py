@@ -3,8 +3,6 @@
 Processors and queues share these measures. This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import math
 from random import Random
 from typing import Final

@@ -9,8 +9,6 @@ their own and report separately, because their records must not overlap with ano
 actors of a ``log.process`` pool do not join, since the pool waits for them as one loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import logging

@@ -7,8 +7,6 @@ One run of a script or a cell may also start the same function several times, fo
 Nothing was edited between those calls, so they all keep running, even if the function's values differ.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -6,8 +6,6 @@ reads the retry topic as a task queue, so finished retries stay finished even if
 or deleted.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Final, NamedTuple

@@ -5,8 +5,6 @@ means the same in all modes. The threads here are daemons, because Python cannot
 hangs must not keep the process from exiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import heapq

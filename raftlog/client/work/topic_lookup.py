@@ -2,8 +2,6 @@
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from raftlog.client.cluster.cluster_client import ClusterClient

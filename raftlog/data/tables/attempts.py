@@ -1,7 +1,5 @@
 """Retries calls to a catalog or an object store, with exponential backoff."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """One block of rows on its way into a table, and the rows that the table cannot take."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 

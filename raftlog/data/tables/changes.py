@@ -4,8 +4,6 @@ Each task reduces its blocks to the last row per key, and the driver merges thos
 A block with Debezium's placeholders is passed on whole, because only the driver can resolve them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Describes how a write creates its table if the table does not exist."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

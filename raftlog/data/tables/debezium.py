@@ -1,7 +1,5 @@
 """Extracts the changed rows from Debezium's change events."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Final, TypeAlias

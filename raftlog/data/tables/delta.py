@@ -14,8 +14,6 @@ On a conflict, deltalake would retry with the following file without comparing t
 disabled. Each commit also carries a unique marker, by which an attempt whose response was lost can be found.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace

@@ -11,8 +11,6 @@ original. The original is thus the newer one whenever it exists. A pipeline with
 copies with an empty commit.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from functools import lru_cache

@@ -4,8 +4,6 @@ deltalake loads the entries of all data files whenever it opens a table, and it 
 log is therefore not enough: the small file that each batch adds must also be merged with others.
 """
 
-from __future__ import annotations
-
 from math import ceil
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Rejects a table that is located inside a deployed program's temporary working directory."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 

@@ -5,8 +5,6 @@ be entirely null. Columns are cast whenever that is lossless, and columns that t
 first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeAlias
 

@@ -1,7 +1,5 @@
 """Validates ``keep_history=``, by which a user allows writes to delete a table's old versions."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.errors import ConfigError

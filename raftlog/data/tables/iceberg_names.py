@@ -4,8 +4,6 @@ Iceberg allows names that differ only in case. However, its Java library then fa
 filter of the table, even one on another column, and Spark is case-insensitive by default.
 """
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 

@@ -6,8 +6,6 @@ told from a real one, so the write raises an error unless the program accepts it
 ``REPLICA IDENTITY FULL``, events have all values, and also have the old row in ``before``.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any, Final

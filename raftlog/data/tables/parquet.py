@@ -16,8 +16,6 @@ The folders of data files and of manifests grow with every batch, so a process l
 write. Later, it searches for newer manifests by number, and finds uncommitted files by their markers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -3,8 +3,6 @@
 Partitions are identified by topic id, so a topic that was deleted and recreated starts afresh.
 """
 
-from __future__ import annotations
-
 import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Mapping

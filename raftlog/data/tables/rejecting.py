@@ -1,7 +1,5 @@
 """Finds the single rows of a block that a table cannot take, so that they do not stop the other rows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import partial
 

@@ -6,8 +6,6 @@ is the one in the previous version of the row, which is either earlier in the ba
 ``nulled_values.py`` deals with the other types.
 """
 
-from __future__ import annotations
-
 import hashlib
 from base64 import b64decode, b64encode
 from collections import defaultdict

@@ -6,8 +6,6 @@ to ``job-driver-ID.log.N`` (the *older part*), and truncates the original. N is 
 rotated out so far, so a position in the output stays valid across rotations.
 """
 
-from __future__ import annotations
-
 import fcntl
 import io
 import os

@@ -5,8 +5,6 @@ child process of a worker, so its memory is not counted, and the monitor would k
 programs first. The measurements run in the actors of the Ray jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

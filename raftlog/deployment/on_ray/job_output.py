@@ -3,8 +3,6 @@
 Ray's Jobs API can only return a whole log, which it loads into memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Builds the entrypoint and the ``runtime_env`` with which a deployed program is submitted to Ray."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Keeps the deployment supervisor from managing the jobs of another Ray cluster."""
 
-from __future__ import annotations
-
 import os
 
 

@@ -5,8 +5,6 @@ A process that is attached to Ray calls the supervisor directly. Any other proce
 at all, and a program may still want to call ``ray.init`` with arguments of its own.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -7,8 +7,6 @@ RAY_ADDRESS and proxies. Every ``LIVENESS_INTERVAL_S``, the jobs that Ray lists 
 still exist.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -3,8 +3,6 @@
 A deployment must start again when the deploying machine is long gone.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple

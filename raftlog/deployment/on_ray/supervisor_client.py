@@ -1,7 +1,5 @@
 """Calls a cluster's deployment supervisor, for the Python API and the commands."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from typing import Any, Final

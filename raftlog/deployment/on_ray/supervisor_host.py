@@ -1,7 +1,5 @@
 """Runs the deployment supervisor inside the process of its actor."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 Any cut through a block gives blocks that add up to the same results. See "Keyed state" in FORMAT.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache
 from itertools import chain, pairwise

@@ -8,8 +8,6 @@ sketch is stored as a string with one character for each register, which encodes
 The constants and the hash functions are part of the stored format.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from contextlib import suppress

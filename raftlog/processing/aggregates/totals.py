@@ -1,7 +1,5 @@
 """Adds up blocks. Aggregating records, merging state and closing a window are all this one operation."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import count

@@ -5,8 +5,6 @@ the next batches and converts the results. The series ends at the first failure 
 return to the queue even if they have been called, so the failure is handled as if they had not.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

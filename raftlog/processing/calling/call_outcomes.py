@@ -1,7 +1,5 @@
 """Passes the outcome of each call to the failure policy, and carries out what the policy decides."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Sequence

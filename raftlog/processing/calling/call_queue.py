@@ -1,7 +1,5 @@
 """The records that wait for a call of the user's function, and how they are grouped into calls."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Lets the event loop see which call of the user's function is running, for how long, and give up on it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable

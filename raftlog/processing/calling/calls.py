@@ -3,8 +3,6 @@
 Calls run in tasks of their own, so they continue while the loop polls or commits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -4,8 +4,6 @@ A dead connection or a sticky error of a GPU fails every later call of its objec
 recognised for that, because a needless replacement only costs time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

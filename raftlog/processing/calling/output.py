@@ -1,7 +1,5 @@
 """Converts between records and what the function of ``log.process`` takes and returns."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads the records around a batch, from which ``schema="json"`` infers the batch's columns."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Container
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Collects what a generator yields before any of it is converted."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from copy import copy

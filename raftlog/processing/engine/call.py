@@ -1,7 +1,5 @@
 """Calls the operator for one record or timer, without changing any state."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

@@ -5,8 +5,6 @@ record in the same way. Each result then replaces the window's previous one in `
 it waits for the commit.
 """
 
-from __future__ import annotations
-
 from operator import itemgetter
 
 from raftlog.client.producer.headers import size_of

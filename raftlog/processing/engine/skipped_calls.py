@@ -1,7 +1,5 @@
 """Remembers the calls that have become dead letters outside their step, until a step reaches them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.processing.item import CallId, Item, call_id

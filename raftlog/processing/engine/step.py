@@ -9,8 +9,6 @@ repeats that call, or skips it if it has become a dead letter meanwhile.
 shortcut (see :class:`~.operator.Operator`), for which it has the methods in the section "for shortcuts".
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

@@ -13,8 +13,6 @@ Five kinds of evidence reach an :class:`InputClock`:
 ``partition`` combines the clocks of a partition's inputs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from statistics import median_low

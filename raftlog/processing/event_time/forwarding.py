@@ -5,8 +5,6 @@ would cost the square of their number. A worker therefore sends one *summary* fo
 lets the next stage advance exactly as far as the separate entries would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

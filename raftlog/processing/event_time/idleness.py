@@ -20,8 +20,6 @@ Before a tumbling window, silence advances a watermark only to the end of the ne
 (:class:`SilenceBound`). The later windows stay open for a feed that uploads each period's records afterwards.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, field

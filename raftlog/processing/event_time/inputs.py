@@ -1,7 +1,5 @@
 """The source partitions that feed a partition's state, and how far each has been read."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from typing import Final

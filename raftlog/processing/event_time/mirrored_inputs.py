@@ -5,8 +5,6 @@ fetches that time before it looks up the partition's end offset, and treats the 
 observed at that time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -5,8 +5,6 @@ live, capping event times at the worker's clock prevents that. When old records 
 long passed the outlier's time, so only a comparison with the following records can detect it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final

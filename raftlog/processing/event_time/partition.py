@@ -1,7 +1,5 @@
 """The state of one partition: its entries, its inputs and its watermark. This module does no I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 

@@ -1,7 +1,5 @@
 """Computes the tumbling and hopping windows to which a time belongs, also in a time zone."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache

@@ -3,8 +3,6 @@
 This module does no I/O and reads no clock.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Turns the failures of a ``log.process`` worker into dead letters, errors, log lines and its status."""
 
-from __future__ import annotations
-
 import logging
 import math
 import traceback

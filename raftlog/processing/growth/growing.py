@@ -1,7 +1,5 @@
 """Decides which stages must grow, and lets a worker either carry out a move or wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping

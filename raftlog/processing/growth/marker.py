@@ -1,7 +1,5 @@
 """The marker of an unfinished move, which is stored in the metadata of a stage's committed offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Carries out one move. The package's docstring describes the steps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence

@@ -6,8 +6,6 @@ frees it once none of its records can have another match. Some left records are 
 the timer of the next one.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Sequence
 from copy import copy

@@ -1,7 +1,5 @@
 """Validates the arguments of ``log.mirror``, and converts them to settings for a ``log.process`` worker."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass, field
 from datetime import datetime

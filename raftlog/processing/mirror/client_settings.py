@@ -1,7 +1,5 @@
 """Validates and completes the user's settings for librdkafka, and keeps their secrets out of messages."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias

@@ -9,8 +9,6 @@ Partitions whose leaders have not responded in time are *slow*, and get a check 
 Kafka broker therefore does not delay the checks of the other brokers' partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial

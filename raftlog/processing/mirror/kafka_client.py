@@ -3,8 +3,6 @@
 The test simulator has its own implementation, which runs in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol, TypeAlias

@@ -5,8 +5,6 @@ consumer and the admin client use separate threads, so that a lookup does not wa
 admin client is created only if a partition's leader does not respond, and does the waiting for that leader.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import operator
 import re

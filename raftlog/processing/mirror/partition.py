@@ -3,8 +3,6 @@
 This module does no I/O.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections import deque

@@ -5,8 +5,6 @@ The owner of a partition reads Kafka's partition of the same number. It commits 
 one transaction, so the group's coordinator can fence a former owner.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator, Sequence

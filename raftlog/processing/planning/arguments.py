@@ -2,8 +2,6 @@
 worker starts.
 """
 
-from __future__ import annotations
-
 import inspect
 import logging
 import uuid

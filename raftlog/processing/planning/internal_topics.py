@@ -1,7 +1,5 @@
 """Creates and inspects the topics between the stages of a pipeline, and deletes their processed records."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Container, Iterable, Mapping, Sequence

@@ -16,8 +16,6 @@ stage can process them. There are two cases:
   neither listed nor reported without it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence

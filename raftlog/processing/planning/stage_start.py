@@ -5,8 +5,6 @@ The *start record* is the first record in partition 0 of the stage's internal to
 watermark record, so the next stage passes over it, and it is deleted like any other record of the topic.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import aclosing, nullcontext
 from typing import Any, Final

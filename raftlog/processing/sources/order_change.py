@@ -11,8 +11,6 @@ deploy, no record can succeed twice. The worker then continues at its own positi
 The old position is never deleted here. Workers rarely have that permission, and another program may own it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

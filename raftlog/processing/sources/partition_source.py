@@ -5,8 +5,6 @@ therefore keep their partition's order, and a committed offset never passes an u
 backlog, the commit of finished records may be deferred (see ``transaction_budget``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable, Sequence

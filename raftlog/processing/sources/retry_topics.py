@@ -1,7 +1,5 @@
 """Watches for the retry topics of a ``log.process`` worker, which ``processing.retries`` describes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

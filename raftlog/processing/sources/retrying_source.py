@@ -5,8 +5,6 @@ retries: when retries arrive, it finishes the records that it has, processes the
 retried record that kills the process is therefore counted by its own queue, and casts no suspicion on others.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress

@@ -8,8 +8,6 @@ A retry is stored in the partition in which its record failed. If the stage has 
 another owner. Each partition therefore also browses those from which it may have got keys.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from functools import lru_cache

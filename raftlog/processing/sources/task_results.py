@@ -1,7 +1,5 @@
 """Writes the results of the tasks that ``log.process`` has processed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.client.producer.aio_producer import Producer

@@ -5,8 +5,6 @@ time, and any number of workers can be kept busy. With ``batch_size`` or ``threa
 as many tasks as ``ConcurrentPrefetch`` says.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Builds the errors for state that does not fit, each of which names the commands to run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.client.work.work import Work

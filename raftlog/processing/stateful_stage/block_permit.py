@@ -7,8 +7,6 @@ A partition's ``promised`` time is the highest limit that it has ever forwarded,
 watermark cannot exceed. A partition that lacks this history, such as an added one, takes the clock instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from contextlib import aclosing

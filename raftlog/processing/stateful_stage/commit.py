@@ -1,7 +1,5 @@
 """What one transaction writes for keyed state, apart from the outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ A member that has died keeps its partitions until its session ends. A worker who
 therefore stays in the group until all partitions are, so that it can take over the rest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

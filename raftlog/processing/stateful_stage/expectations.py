@@ -4,8 +4,6 @@ Neither is an error, but both usually come from a mistake, and give results that
 partition stores what it has seen in its progress, so a rare match is not reported again after a restart.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Collection

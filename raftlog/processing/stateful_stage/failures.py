@@ -4,8 +4,6 @@ A step pauses at a call that fails, before the call's record is consumed or its 
 of a step therefore repeats the call, on the state that the earlier calls have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Final
 

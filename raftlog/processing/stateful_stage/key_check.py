@@ -5,8 +5,6 @@ clients use for partitioning. It stops on proof that keys do not meet. A mere su
 because a program may write a few keys to partitions of its choice, or copy a table to every partition.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import zlib

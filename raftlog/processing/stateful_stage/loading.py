@@ -3,8 +3,6 @@
 A stalled former owner may still have a transaction open, so the order in :meth:`StateLoader.load` matters.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping

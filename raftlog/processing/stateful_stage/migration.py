@@ -1,7 +1,5 @@
 """Adapts stored progress to a changed pipeline, or rejects it if the state belongs to another one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Final

@@ -1,7 +1,5 @@
 """Loads and drops partitions as the group assigns them, reads their inputs, and notices where those end."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left

@@ -19,8 +19,6 @@ The watermarks of other workers are read from the progress records that they com
 status reports that the coordinator keeps are not used, because they may be left over from before a rewind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

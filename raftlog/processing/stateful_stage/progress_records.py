@@ -1,7 +1,5 @@
 """Reads a state topic, and finds the last progress record of each of its partitions."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """Tells the user about late records, and about watermarks that have stopped advancing."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -5,8 +5,6 @@ A worker alternates between two phases. During a *step*, the function's thread h
 With a backlog, several steps may share one commit (see ``transaction_budget``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack

@@ -8,8 +8,6 @@ The deletions are committed like any other change of the state. The same transac
 offsets that the tombstones are no longer needed (``consumer/missed_tombstones.py``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from contextlib import aclosing

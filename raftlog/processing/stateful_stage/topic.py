@@ -1,7 +1,5 @@
 """Creates the topics of a pipeline with state, and checks that they fit each other and the group."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Final
 

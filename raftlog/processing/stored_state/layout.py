@@ -5,8 +5,6 @@ any number of further entries, which are told apart by their *slots*. The *addre
 its record in the state topic. Entries are kept in memory exactly as they are stored.
 """
 
-from __future__ import annotations
-
 from functools import reduce
 from operator import or_
 from typing import Annotated, Final, TypeVar

@@ -4,8 +4,6 @@ Such a rewind takes several steps. Its first step commits the new offsets togeth
 last step commits them again without it. In between, the state does not fit the offsets, so no worker may run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The entries and timers of one partition, with an undo log."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Sequence
 from heapq import heappop, heappush

@@ -11,8 +11,6 @@ Only this module knows a block's layout. The shortcuts for tumbling windows with
 here, and replace the encoded aggregate behind it. :class:`BlockCodec` works for any window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache, partial
 from operator import itemgetter

@@ -4,8 +4,6 @@ A step collects its records by pane, and stores each pane's records as one block
 counts in the windows that were open when it arrived, so the timers can wait until the records are stored.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final

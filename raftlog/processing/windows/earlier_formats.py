@@ -4,8 +4,6 @@ Those formats have entries for each key, whose forms are named as in the stored 
 every aggregate of that identity, so it does not depend on the program.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import batched, groupby
 from operator import itemgetter

@@ -6,8 +6,6 @@ Only records that cannot be late in the next stage enter a block. Each partition
 least that stage's watermark, so those are the records whose windows all end later. All others travel whole.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final

@@ -4,8 +4,6 @@ A step takes the sessions that its records touch out of the state (``session_ent
 them at once, and puts them back. A session whose timer is due counts as closed, so the timers can wait.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from dataclasses import dataclass

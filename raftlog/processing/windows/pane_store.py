@@ -8,8 +8,6 @@ One timer stands for all windows. Its entry, the *cursor*, names the window that
 from which that window's keys have no result yet.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator, Sequence
 from struct import Struct

@@ -4,8 +4,6 @@ A session's slot is its end. Its value is ``start,end;`` and a JSON object with 
 value that is too large for one entry continues in further ones, whose slots also have their number.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Mapping
 from typing import Any, Final

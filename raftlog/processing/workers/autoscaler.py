@@ -1,7 +1,5 @@
 """Decides how many workers ``log.process`` should have. This module does no I/O and reads no clock."""
 
-from __future__ import annotations
-
 from collections import deque
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ In a deployed program, ``log.process`` waits until the previous version has stop
 to the deployment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import logging

@@ -1,7 +1,5 @@
 """Measures the lag and throughput of ``log.process``, and shows its progress in a terminal."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

@@ -8,8 +8,6 @@ Running stages stop in order, and each one first gets some time to finish the re
 next version of the program may have other stages, and could not process these records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import threading

@@ -1,7 +1,5 @@
 """Enters processors in the registry of running code (``raftlog.client.work.registry``)."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import Final

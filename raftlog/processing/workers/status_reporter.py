@@ -4,8 +4,6 @@ Reporting is a side activity. It runs in tasks of its own, and a report that fai
 next one. It never searches for a leader or closes a connection, so it cannot disturb the worker's requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -2,8 +2,6 @@
 user's function on other threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 from collections.abc import Sequence

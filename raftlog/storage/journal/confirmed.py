@@ -12,8 +12,6 @@ The stored position also distinguishes a torn journal end from a damaged one, re
 settings.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final, NamedTuple
 

@@ -8,8 +8,6 @@ Files are removed oldest first. The most recently released file is kept for reus
 already allocated and written, which makes syncs cheaper than in a new file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field

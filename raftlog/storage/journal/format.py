@@ -11,8 +11,6 @@ A record is valid only at its own position, so stale records in a reused file ar
 ones.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass

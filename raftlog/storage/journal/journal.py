@@ -21,8 +21,6 @@ writes to the same file. The store has then failed, and the next start rewrites 
 (see :mod:`raftlog.storage.recovery.rewrite_unsynced`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial

@@ -1,7 +1,5 @@
 """Assembles the records of one journal (WAL) write."""
 
-from __future__ import annotations
-
 from raftlog.raft.types import Append, Entry, HardState
 from raftlog.record.frame import Buffer
 from raftlog.storage.disk import Write

@@ -1,7 +1,5 @@
 """Replays the journal (WAL) to reconstruct each replica's state, independently of what its segments hold."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 

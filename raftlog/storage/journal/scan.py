@@ -35,8 +35,6 @@ A page that the device cannot read may hide whole writes, with their marks and v
 at such a page, that is damage too, unless the note proves that nothing after them was synced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import pairwise

@@ -6,8 +6,6 @@ only after the sync, so segments, snapshots and the removal of journal files nev
 new journal file is started only after everything before it is synced.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from raftlog.raft.types import Append

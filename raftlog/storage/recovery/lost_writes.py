@@ -15,8 +15,6 @@ first, because truncating the journal destroys the evidence of a loss, and the k
 write-back only once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

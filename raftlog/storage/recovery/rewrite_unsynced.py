@@ -20,8 +20,6 @@ A crash during this process is harmless. The new journal file replaces the old o
 nothing needs the truncated entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

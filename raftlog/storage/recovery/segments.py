@@ -1,7 +1,5 @@
 """Finds and loads the segment files that make up a replica's log."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from raftlog.errors import DamagedData

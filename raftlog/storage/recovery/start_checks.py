@@ -5,8 +5,6 @@ deletes leftovers, so a check that came later would reject the start after the d
 ``raftlog verify`` runs the same functions, and therefore fails wherever they reject a start.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.errors import DamagedData, ForeignDataDir

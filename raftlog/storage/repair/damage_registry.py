@@ -13,8 +13,6 @@ readers are told what is missing. Entries that the disk merely cannot read are s
 consent. Until then, their segment stays registered as damaged.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 

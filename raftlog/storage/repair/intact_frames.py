@@ -4,8 +4,6 @@ This module only reads, so it can run concurrently with anything else. Everythin
 by checksums.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import AsyncIterator, Iterable, Sequence

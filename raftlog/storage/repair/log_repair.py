@@ -10,8 +10,6 @@ it. While the frames are being put in place, correct bytes replace damaged ones.
 survives, the next check of the log finds the remaining damage.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import closing
 from typing import Final

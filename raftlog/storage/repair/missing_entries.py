@@ -3,8 +3,6 @@
 The entries that the journal still holds are written to segments, in which the missing ones are skipped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.raft.types import Entry

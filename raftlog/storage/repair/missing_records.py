@@ -24,8 +24,6 @@ still put the file back, so the segment is converted to a volume only if the use
 The missing ranges are listed in the file ``MISSING`` in the broker's directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from dataclasses import dataclass, replace

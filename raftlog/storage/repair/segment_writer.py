@@ -5,8 +5,6 @@ a whole. The writer therefore joins adjacent entries, and splits its writes only
 makes up the rest of a page, because the bytes there may be intact.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, closing, suppress
 from typing import Final, TypeAlias

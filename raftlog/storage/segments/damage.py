@@ -12,8 +12,6 @@ Damage to the journal (WAL), the manifest or the identity cannot be repaired in 
 votes may have been lost with it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TypeAlias
 

@@ -8,8 +8,6 @@ The file has two checksummed sections (:mod:`raftlog.storage.checked_file`). The
 recovery reads for every segment. The second is the index itself, which is read when a lookup first needs it.
 """
 
-from __future__ import annotations
-
 import sys
 from array import array
 from bisect import bisect_left, bisect_right

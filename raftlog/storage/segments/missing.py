@@ -1,7 +1,5 @@
 """Describes damaged or lost records that no replica has any more."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 

@@ -5,8 +5,6 @@ every few seconds. Searches therefore use bisection, and sums use running totals
 caches. All functions take the log's segments, oldest first, of which only the newest few are not sealed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ corrupted or written to the wrong place is therefore never returned. A read stop
 fails if that is the first frame requested.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_left
 from collections import OrderedDict

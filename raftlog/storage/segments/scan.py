@@ -1,7 +1,5 @@
 """Scans the entries in a segment file to rebuild the segment's in-memory state."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

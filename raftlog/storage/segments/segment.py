@@ -11,8 +11,6 @@ A frame's position is fixed when it is appended, but its bytes are written later
 the frames in memory, is therefore ahead of ``end_position``, which counts those that are on disk and synced.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass

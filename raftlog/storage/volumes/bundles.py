@@ -17,8 +17,6 @@ longer exist.
 Every replica has the bundles on its disk, and the archive has a copy. A bundle is named like a volume.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from hashlib import sha256

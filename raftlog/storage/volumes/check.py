@@ -1,7 +1,5 @@
 """Verifies a whole volume file."""
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Final
 

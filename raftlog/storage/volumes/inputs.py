@@ -4,8 +4,6 @@ A segment with permanently lost entries (``storage/repair/missing_records``) is 
 those with valid entries, and those without.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Sequence
 from typing import Final

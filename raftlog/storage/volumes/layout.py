@@ -1,7 +1,5 @@
 """Computes the index and trailer of a volume file that is being built."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.model.volume import Volume

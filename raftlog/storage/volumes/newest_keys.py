@@ -10,8 +10,6 @@ another pass over all records for those keys.
 Records are numbered in the order in which they are read. The result has one bit per record.
 """
 
-from __future__ import annotations
-
 import struct
 from typing import Final
 

@@ -4,8 +4,6 @@ All data is verified before it is returned (see ``volume_file``). A read stops b
 the damage is at its start.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass

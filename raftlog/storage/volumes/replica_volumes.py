@@ -11,8 +11,6 @@ This is why new volumes need not be on a majority before the state lists them: a
 them yet is not missing any records.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import replace

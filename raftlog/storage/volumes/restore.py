@@ -4,8 +4,6 @@ All replicas have identical files, and a volume's checksums verify each part sep
 damaged in different places can therefore repair one another, and only the damaged parts are transferred.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

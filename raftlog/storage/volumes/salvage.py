@@ -1,7 +1,5 @@
 """Splits a volume that is damaged in every copy into intact volumes and placeholders for the lost records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

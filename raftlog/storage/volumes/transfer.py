@@ -1,7 +1,5 @@
 """Copies volume files between brokers: the sender's reads, and the receiver's writes."""
 
-from __future__ import annotations
-
 import asyncio
 from hashlib import sha256
 from typing import Final

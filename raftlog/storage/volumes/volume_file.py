@@ -14,8 +14,6 @@ and CRC, but the rest of the frame header is unchanged. Offsets and indexes may 
 CRCs do not form a chain.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from array import array

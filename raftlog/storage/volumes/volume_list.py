@@ -6,8 +6,6 @@ volumes too, but a replica may not have those yet. Until it has all of them, it 
 they replace.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -1,7 +1,5 @@
 """Writes one volume file."""
 
-from __future__ import annotations
-
 from collections import deque
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """A window with changing aggregates, whose records have their time in a field and are sometimes bad."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from contextlib import ExitStack

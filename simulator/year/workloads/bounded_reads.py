@@ -1,7 +1,5 @@
 """Daily jobs that read a topic up to its end, while a transaction is open before the day's records."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from functools import partial

@@ -1,7 +1,5 @@
 """The workloads of the simulated year, by name."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from simulator.year.workloads.aggregates import Aggregates

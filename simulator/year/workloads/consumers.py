@@ -1,7 +1,5 @@
 """Consumer groups: one that always runs and commits automatically, a weekly one and a monthly one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack

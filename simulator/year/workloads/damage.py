@@ -3,8 +3,6 @@
 No client reads the damaged records, so only the brokers' scrubbing can find them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from typing import Final, NamedTuple

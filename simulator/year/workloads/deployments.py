@@ -1,7 +1,5 @@
 """A deployed pipeline of two stages, which is redeployed, broken, rolled back and restarted all year."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Processors that call a service which has outages, and whose input has bursts of bad records."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Batch jobs, which leave behind runs, groups, producers and deleted topics that raftlog must forget."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final
 

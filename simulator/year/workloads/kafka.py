@@ -1,7 +1,5 @@
 """The simulator's Kafka clients: both kinds of producers, a group, and a share group."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress

@@ -1,7 +1,5 @@
 """A mirror of a topic in another team's Kafka, and a window on the copy."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Tasks that write with ``log.once``. Their ids must hold for a day, and must not pile up."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Final
 

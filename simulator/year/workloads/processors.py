@@ -1,7 +1,5 @@
 """``log.process`` in each of its modes, and with keyed state and timers."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """A task queue with delayed tasks, custom and private ids, results, retried dead letters and a schedule."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Windows with little lateness, whose producer keeps producing while the brokers are down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 The join and the window grow to more partitions early in the year, and later versions ask for fewer.
 """
 
-from __future__ import annotations
-
 import json
 from contextlib import ExitStack
 from typing import Final

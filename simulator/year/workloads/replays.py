@@ -1,7 +1,5 @@
 """A regrouped window over old records, whose sparse partition has to wait for the dense one."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """An operator who makes three mistakes every month, and undoes them from the archive's points."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any, Final
 

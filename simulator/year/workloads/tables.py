@@ -1,7 +1,5 @@
 """A compacted topic whose keys come and go, with a lookup table and a join that follow it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack
 from typing import Final

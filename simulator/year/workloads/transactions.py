@@ -1,7 +1,5 @@
 """Transactional producers: one that lives for the whole year, and one that crashes in every transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import ExitStack, suppress
 from functools import cached_property

@@ -1,7 +1,5 @@
 """A regrouped window with ``idle``, whose records arrive long after their time."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from contextlib import ExitStack

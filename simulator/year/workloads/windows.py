@@ -1,7 +1,5 @@
 """Pipelines in event time: windows, an interval join, and a window behind a hand-built stage."""
 
-from __future__ import annotations
-
 import json
 import operator
 from contextlib import ExitStack

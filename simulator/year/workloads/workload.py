@@ -1,7 +1,5 @@
 """The base class of the year's workloads."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from abc import ABC, abstractmethod

@@ -1,7 +1,5 @@
 """A broker leaves Ray's session, in which the threads of other programs could starve it."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 The tasks that would run on the nodes run in this process, without Ray.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

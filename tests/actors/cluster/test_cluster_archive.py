@@ -3,8 +3,6 @@
 A start with ``take_over`` must end that wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

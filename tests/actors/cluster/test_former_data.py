@@ -1,7 +1,5 @@
 """Tests that the health check reports the records that only the disks of an earlier cluster have."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

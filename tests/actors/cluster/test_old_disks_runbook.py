@@ -4,8 +4,6 @@ The temporary cluster is a LocalCluster, which moves its archive with the same c
 tests/ray/test_late_disks.py follows the same steps on Ray.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from types import SimpleNamespace

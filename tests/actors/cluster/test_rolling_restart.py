@@ -1,7 +1,5 @@
 """Tests the decisions of a rolling restart, with stand-ins for Ray and the brokers."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests that a cluster which was scaled down or up can restart from its remaining disks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Tests how the metadata actor reports a failed start."""
 
-from __future__ import annotations
-
 import pickle
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how raftlog interprets Ray's node drains and reads the autoscaler's configuration."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Tests how nodes record data directories, and how a start without ``data_dir`` chooses among them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

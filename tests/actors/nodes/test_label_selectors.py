@@ -1,7 +1,5 @@
 """Tests the label selector for the brokers' nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.actors.nodes.label_selectors import check_selector, matches

@@ -1,7 +1,5 @@
 """Helpers for simulated clusters that write to an archive, or are restored from one."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Coroutine, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Helpers that start a simulated cluster from its disks, with the archive steps of ``raftlog start``."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Topics whose older records are in the archive can be read from the beginning, whichever broker fails."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 A bundle has two volumes here, and a list is shortened from its ninth entry on.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

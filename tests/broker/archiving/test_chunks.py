@@ -1,7 +1,5 @@
 """Objects in the archive are read in chunks, which are cached and prefetched."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

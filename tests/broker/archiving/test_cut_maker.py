@@ -2,8 +2,6 @@
 when cuts are made, what they contain, and when they are removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

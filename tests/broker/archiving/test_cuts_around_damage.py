@@ -2,8 +2,6 @@
 archive), and a cluster restored from them has all other records.
 """
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

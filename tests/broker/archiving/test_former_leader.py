@@ -1,7 +1,5 @@
 """A broker stops reporting a failed upload once another leader has taken the partition over."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.archiving.archive_kit import Site, close_clusters

@@ -1,7 +1,5 @@
 """Each broker saves its partitions to the archive before the whole cluster stops."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.archive.ownership import save

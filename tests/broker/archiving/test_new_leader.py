@@ -4,8 +4,6 @@ A cut needs the archive's copies of that partition's volume files. The new leade
 itself, so it must first find them there.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.archive.volumes import volume_name

@@ -5,8 +5,6 @@ in one with a short retention, while brokers are killed. The cluster is then res
 another, in a random order and in the same archive, so every restore also has to preserve the other points.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

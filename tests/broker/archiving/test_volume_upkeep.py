@@ -3,8 +3,6 @@ lost are uploaded again from the brokers' disks, and brokers check the archive b
 Unneeded objects are removed even if the cluster only ever runs for a short time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import pytest

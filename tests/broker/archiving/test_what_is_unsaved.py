@@ -1,7 +1,5 @@
 """A cluster never underestimates how much data would be lost if all of its disks failed."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.cli.status import archive_line

@@ -3,8 +3,6 @@
 This must hold although the brokers record their log positions for the cut at different times.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A helper that forces the recovery of a simulated cluster."""
 
-from __future__ import annotations
-
 from raftlog.broker.recovery.forced.forced_recovery import examine, force_recovery
 from raftlog.broker.recovery.forced.loss_assessment import LossAssessment
 from tests.broker.host_kit import Host

@@ -2,8 +2,6 @@
 whose data it is and what to do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

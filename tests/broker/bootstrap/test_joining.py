@@ -1,7 +1,5 @@
 """New brokers join a running cluster. A broker whose disk was wiped joins as a new broker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated cluster with groups and transactions, and helpers that send it single requests."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable, Coroutine, Sequence

@@ -3,8 +3,6 @@ network that delays, loses and duplicates messages. Entries are committed only w
 Responses wait for the commit, and a leader change loses uncommitted entries.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from raftlog.broker.coordinators.group_coordinator import GroupCoordinator, has_reached_target

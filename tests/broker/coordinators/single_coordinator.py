@@ -1,7 +1,5 @@
 """A transaction coordinator whose decisions are committed immediately."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.broker.coordinators.transaction_coordinator import (

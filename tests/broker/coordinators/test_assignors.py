@@ -2,8 +2,6 @@
 exhaustive search would.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

@@ -2,8 +2,6 @@
 happens when its response is lost, the next transaction is not used, or another producer interferes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

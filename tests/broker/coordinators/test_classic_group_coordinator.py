@@ -2,8 +2,6 @@
 timeouts, static members and coordinator failover.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Classic consumer groups on complete brokers, including long-running requests and coordinator failures."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators.classic_group_coordinator import MemberName, Phase

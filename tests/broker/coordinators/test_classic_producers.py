@@ -2,8 +2,6 @@
 brokers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Coroutine

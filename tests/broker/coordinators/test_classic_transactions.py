@@ -2,8 +2,6 @@
 transactions.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.replication.timelines import TERMS_PER_TIMELINE

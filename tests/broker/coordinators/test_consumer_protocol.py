@@ -2,8 +2,6 @@
 malformed ones are rejected.
 """
 
-from __future__ import annotations
-
 import io
 import struct
 from typing import Any

@@ -2,8 +2,6 @@
 topics, lose answers and return with old epochs; requests arrive late and twice; topics get more
 partitions; leaders fail before their entries are committed."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

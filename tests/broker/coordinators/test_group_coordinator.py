@@ -1,7 +1,5 @@
 """The group coordinator: every state transition of a member, the validation of joins, and the timers."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import partial
 

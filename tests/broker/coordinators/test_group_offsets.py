@@ -1,7 +1,5 @@
 """Committed offsets of groups: who may commit, which offsets wait for a transaction, and which expire."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import pytest

@@ -2,8 +2,6 @@
 ``__groups`` on disk.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The heartbeats that a coordinator receives in one turn are decided together."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -2,8 +2,6 @@
 changed fields and may miss responses, but no partition may ever have two owners.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests how long a coordinator leaves commit markers to the producer's next transaction."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -3,8 +3,6 @@ protocol joins, the coordinator takes over assignment for the classic members. T
 when the last such member leaves.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Iterable

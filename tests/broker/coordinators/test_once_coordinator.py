@@ -1,7 +1,5 @@
 """The coordinator's decisions about ids of ``log.once``, and the state machine that stores them."""
 
-from __future__ import annotations
-
 import contextlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """Membership of share groups, which the coordinator keeps only in memory."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators.group_offsets import GroupRefusal

@@ -1,8 +1,6 @@
 """Transactions with delayed, duplicated and reordered messages and changes of leaders: each one has a
 single outcome everywhere, and readers see exactly what was committed."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -2,8 +2,6 @@
 tested in ``test_transaction_coordinator_table``.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators.transaction_coordinator import (

@@ -2,8 +2,6 @@
 transaction has ended, and to a fenced producer.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators.transaction_coordinator import Participants

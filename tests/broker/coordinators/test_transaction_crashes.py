@@ -1,8 +1,6 @@
 """The coordinator or a partition's leader fails before or after each durable write: a decision is always
 carried out, and the producer only has to retry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Transactions that time out, that an operator aborts, and that wait for one another."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

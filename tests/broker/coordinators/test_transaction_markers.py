@@ -1,7 +1,5 @@
 """Transaction markers are batched into shared requests."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -2,8 +2,6 @@
 are not written yet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Transactions on complete brokers, including failures between any two steps."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -2,8 +2,6 @@
 once in all of its partitions, together with its offsets, or in none of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """How a broker derives a processor's state from its workers' reports, and bounds their number."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators import worker_reports

@@ -7,8 +7,6 @@ leader change. As in a real broker, a leader's response waits until the entries 
 committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar

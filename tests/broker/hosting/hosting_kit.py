@@ -1,7 +1,5 @@
 """Helpers that damage the replicas of a simulated cluster, and check what becomes of them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A broker's set of assigned replicas follows changes to the metadata."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

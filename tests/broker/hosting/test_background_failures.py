@@ -1,7 +1,5 @@
 """An unexpected exception in a broker's background work is reported, and stops no other partition's work."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.hosting.background_failures import RECENT_S

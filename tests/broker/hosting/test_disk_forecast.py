@@ -1,7 +1,5 @@
 """The estimate of the time until a disk is full, and the health check's warning."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.hosting.disk_forecast import DiskForecast

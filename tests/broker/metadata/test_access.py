@@ -1,7 +1,5 @@
 """A broker reads its access control settings from the metadata."""
 
-from __future__ import annotations
-
 from raftlog.broker.metadata.access import AccessControl
 from raftlog.security.acls import Operation, Resource
 from raftlog.security.users import ANONYMOUS, Client

@@ -1,7 +1,5 @@
 """The broker's metadata service: topics, commands, producer ids and broker registration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Replica placement is deterministic and balanced, uses different nodes, and spreads replicas over zones."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Placement of new partitions when too few brokers are both running and not draining."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.metadata.placement import BrokerInfo, choose_fallback_brokers

@@ -1,7 +1,5 @@
 """A restarted broker does not report a topic as unknown before its metadata has caught up."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftlog.errors import UnknownTopic

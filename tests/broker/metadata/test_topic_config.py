@@ -1,7 +1,5 @@
 """Settings of a topic are changed while it is in use, and records are deleted up to an offset."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Any

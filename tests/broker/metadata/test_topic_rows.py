@@ -1,7 +1,5 @@
 """The topic descriptions that a broker returns to clients."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """The voters of the metadata group are the brokers that are least likely to fail together."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

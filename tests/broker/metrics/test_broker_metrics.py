@@ -1,7 +1,5 @@
 """The brokers' metrics match the operations that were performed."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from typing import Any

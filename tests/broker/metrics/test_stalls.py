@@ -1,7 +1,5 @@
 """An operator sees a stall of a broker's event loop, in a metric and in the log."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

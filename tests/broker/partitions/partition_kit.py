@@ -1,7 +1,5 @@
 """A simulated cluster with a compacted topic, and helpers that damage its volumes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.client.consumer.core import ConsumerCore

@@ -1,7 +1,5 @@
 """Compacted topics keep the newest record of each key on every replica, whichever broker fails."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

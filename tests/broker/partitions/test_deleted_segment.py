@@ -1,7 +1,5 @@
 """The space of deleted records is freed, also if they are in the active segment."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.archiving.archive_kit import Site, close_clusters

@@ -1,7 +1,5 @@
 """Health and a metric report a topic whose producers send the same key to different partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

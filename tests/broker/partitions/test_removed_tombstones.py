@@ -1,7 +1,5 @@
 """Every replica that can become the leader knows which tombstones compaction has removed."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.partitions.removed_tombstones import removed_tombstones

@@ -2,8 +2,6 @@
 then drops its older segments, and consumers are notified.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.metadata import metadata_replica as metadata_module

@@ -1,7 +1,5 @@
 """Damage in volumes is found when they are read, and repaired from other replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from unittest.mock import Mock

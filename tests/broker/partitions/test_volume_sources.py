@@ -1,7 +1,5 @@
 """A replica that lacks volumes (files of older records) fetches them from any other replica that responds."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for queue tests: simulated workers that send individual requests to a broker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Any

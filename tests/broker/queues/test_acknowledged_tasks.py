@@ -1,7 +1,5 @@
 """Tests for workers that let the broker count a task's delivery attempts, as Kafka's share groups do."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

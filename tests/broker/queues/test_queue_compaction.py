@@ -2,8 +2,6 @@
 tasks around them.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Tests that the task table keeps each task in exactly one state, with at most one worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.queues.task_table import MOVES, TaskState, TaskTable

@@ -1,7 +1,5 @@
 """Tests that time limits stored per range of offsets behave like one deadline per task."""
 
-from __future__ import annotations
-
 from random import Random
 
 from raftlog.broker.queues import task_times

@@ -1,7 +1,5 @@
 """Helpers that move the replicas of a simulated cluster, write to them, and report their status."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica

@@ -1,7 +1,5 @@
 """A broker reports how far behind it is, as the time before which all received messages have been handled."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any, cast
 

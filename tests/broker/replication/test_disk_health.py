@@ -1,7 +1,5 @@
 """Brokers whose disk stalls, and replicas whose data is lost or damaged."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

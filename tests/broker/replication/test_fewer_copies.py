@@ -1,7 +1,5 @@
 """A lower replication factor keeps an intact copy."""
 
-from __future__ import annotations
-
 import pytest
 
 from simulator.faults.half_working import empty_caches

@@ -2,8 +2,6 @@
 brokers, and which replicas may become leader afterwards.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The leader router sends requests to the leader of a log, whether that is on this broker or another one."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

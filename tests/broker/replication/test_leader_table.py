@@ -1,7 +1,5 @@
 """Brokers with Kafka listeners notify each other of the partitions that they lead."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A broker returns and has to catch up in many partitions at once."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica

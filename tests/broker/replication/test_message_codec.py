@@ -1,7 +1,5 @@
 """Raft messages survive encoding and decoding unchanged, and malformed ones are rejected."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

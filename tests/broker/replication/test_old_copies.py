@@ -1,7 +1,5 @@
 """A broker that starts on an old copy of its data directory stops before it can lose records."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.bootstrap.metadata_logs import check_no_old_copies, read_metadata_log

@@ -1,7 +1,5 @@
 """Connections between brokers are opened, may break at any moment, and are reopened."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 from contextlib import contextmanager

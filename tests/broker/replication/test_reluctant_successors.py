@@ -1,7 +1,5 @@
 """A broker with a bad sector, or with reads that have hung repeatedly, leads only if no better broker can."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import pytest

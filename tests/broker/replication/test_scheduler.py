@@ -1,7 +1,5 @@
 """The order in which a broker lets its replicas send, write and apply."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

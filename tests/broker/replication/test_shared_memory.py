@@ -1,7 +1,5 @@
 """Raft's in-memory log releases entries when storage evicts them from its cache."""
 
-from __future__ import annotations
-
 from raftlog.config import BrokerConfig
 from raftlog.storage.config import StorageConfig
 from simulator.environment.sim_cluster import broker_name

@@ -1,8 +1,6 @@
 """Retention drops records while brokers are killed, lose power and are isolated, so followers keep needing
 snapshots. At the end the log holds what was acknowledged, the same on every replica."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

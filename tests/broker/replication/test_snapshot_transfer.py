@@ -2,8 +2,6 @@
 later entries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

@@ -2,8 +2,6 @@
 entries that a majority has.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.admin.groups import GroupAdmin

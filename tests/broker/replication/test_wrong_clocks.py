@@ -2,8 +2,6 @@
 ``raftlog.raft.log_time``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

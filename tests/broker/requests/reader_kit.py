@@ -1,7 +1,5 @@
 """Single fetches of raftlog's protocol and of Kafka's, with one form of result."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import timedelta
 from typing import NamedTuple

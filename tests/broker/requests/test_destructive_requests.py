@@ -1,7 +1,5 @@
 """With an archive, each destructive request has a restore point just before it."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Fetch requests: long polls, limits, several partitions, and records that are only in segments."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Clients refresh their metadata every few seconds. A refresh is cheap if nothing has changed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec import structs
 

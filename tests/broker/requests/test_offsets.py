@@ -1,7 +1,5 @@
 """An offset lookup by timestamp returns the exact record."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -2,8 +2,6 @@
 about the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """An administrator keeps, names, lists and gives up restore points of a simulated cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

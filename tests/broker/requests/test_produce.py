@@ -1,7 +1,5 @@
 """Produce requests: duplicates, fencing, several batches in flight, and errors after a loss of leadership."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

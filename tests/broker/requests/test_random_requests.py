@@ -1,7 +1,5 @@
 """Requests that can be decoded but make no sense each get a response and never cause an internal error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads that take turns return the same records as reads that do not, whatever happens during a wait."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import contextmanager
 from functools import partial

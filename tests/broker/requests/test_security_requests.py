@@ -1,7 +1,5 @@
 """Settings, users, ACLs and quotas are changed through the leader of the metadata group."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

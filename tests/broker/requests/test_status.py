@@ -1,7 +1,5 @@
 """The status that a broker reports for its replicas."""
 
-from __future__ import annotations
-
 from raftlog.broker.requests.status import is_behind
 from raftlog.raft.progress import Progress
 

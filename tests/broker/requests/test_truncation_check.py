@@ -1,7 +1,5 @@
 """Consumers detect that records which they have read were lost from the log in a power failure (KIP-320)."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

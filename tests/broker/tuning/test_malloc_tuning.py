@@ -1,7 +1,5 @@
 """Memory that a broker's process has freed is kept and reused for later records."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Applies a single health rule to a few descriptions."""
 
-from __future__ import annotations
-
 from raftlog.client.admin.descriptions import ClusterDescription
 from raftlog.client.admin.health import Problem
 from raftlog.client.admin.health.survey import Rule, Survey

@@ -1,7 +1,5 @@
 """Runs the periodic health check against a simulated cluster."""
 
-from __future__ import annotations
-
 from raftlog.api.extension import cluster_of
 from raftlog.client.admin.health_monitor import HealthMonitor
 from raftlog.client.admin.losses import store_loss

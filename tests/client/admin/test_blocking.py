@@ -1,7 +1,5 @@
 """Checks that the generated blocking admin methods of ``raftlog.Log`` are up to date."""
 
-from __future__ import annotations
-
 from tools.make_blocking import OUTPUT_PATH, generate
 
 

@@ -1,7 +1,5 @@
 """The status timeout grows with the number of partitions, because describing thousands of them is slow."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.admin import topics

@@ -1,7 +1,5 @@
 """Tests for a client that receives responses to other requests while it is creating a topic."""
 
-from __future__ import annotations
-
 from raftlog.client.admin import topics
 from tests.processing.stateful_stage.state_kit import StateWorld
 

@@ -1,7 +1,5 @@
 """A queue's description counts the same dead letters that ``log.dead_letters`` lists."""
 
-from __future__ import annotations
-
 import pytest
 from waiting import until
 

@@ -1,7 +1,5 @@
 """Tests for describing all groups at once, based on the partitions' descriptions."""
 
-from __future__ import annotations
-
 import pytest
 
 import raftlog

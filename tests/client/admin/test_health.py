@@ -1,7 +1,5 @@
 """Tests for the cluster health check, on descriptions that the tests build and on a real cluster."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 from pathlib import Path

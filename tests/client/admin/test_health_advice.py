@@ -1,7 +1,5 @@
 """The advice for every kind of problem parses with the real command line, and acts on the checked cluster."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import time

@@ -1,7 +1,5 @@
 """The periodic health check turns problems into metrics, at a cost that does not grow with the groups."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import State

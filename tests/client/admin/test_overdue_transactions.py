@@ -1,7 +1,5 @@
 """Tests that the health check reports a hanging transaction, and one that holds back committed records."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.api.extension import cluster_of

@@ -3,8 +3,6 @@
 The tests also cover the workarounds that the manual suggests, such as copying the topic.
 """
 
-from __future__ import annotations
-
 import pytest
 
 import raftlog

@@ -1,7 +1,5 @@
 """Tests the rates that the console and ``raftlog status`` compute from two descriptions of a topic."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.admin.descriptions import PartitionDescription, TopicDescription

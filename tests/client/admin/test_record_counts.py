@@ -1,7 +1,5 @@
 """Descriptions count records rather than offsets, because transaction markers also take offsets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

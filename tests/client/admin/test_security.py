@@ -1,7 +1,5 @@
 """Tests for changing users, ACLs and quotas through the blocking and the asyncio API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

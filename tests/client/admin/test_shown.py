@@ -1,7 +1,5 @@
 """Descriptions are displayed as tables in IPython and notebooks."""
 
-from __future__ import annotations
-
 import msgspec
 
 import raftlog

@@ -1,7 +1,5 @@
 """Tests for changing topics while they are in use, through the blocking and the asyncio API."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Tests for finding hanging transactions, and for which of them an operator may abort."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.cluster.metadata_cache import PartitionView

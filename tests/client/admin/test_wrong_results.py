@@ -4,8 +4,6 @@ The causes are wrong values in a table, tombstones that may expire before a pipe
 queue that forgets task ids too early.
 """
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

@@ -2,8 +2,6 @@
 changes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the wait that all blocking calls share."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Tests that the I/O thread leaves no asyncio cleanup to run on users' threads."""
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Requests wait out an outage exactly if their caller has no deadline."""
 
-from __future__ import annotations
-
 from raftlog.client.cluster.outages import is_outage, no_deadline
 from tests.client.idle_world import IdleWorld
 

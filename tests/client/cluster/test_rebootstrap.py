@@ -1,7 +1,5 @@
 """A client finds the cluster again when none of the known addresses answers."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

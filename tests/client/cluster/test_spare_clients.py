@@ -1,7 +1,5 @@
 """Unpickled Logs, as Ray tasks receive them, reuse each other's connections but otherwise act as new."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 No record may be lost, duplicated or reordered.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Consumers without a group read partitions that are added to their topics, from the beginning."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests in virtual time that ``log.table`` shows the newest values, whatever happens to the topic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Tests that a bounded read ends by itself only when it is complete, or else raises an error."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Tests what ``auto_commit`` commits when a consumer is closed while an exception is active."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Reading a compacted topic to its end either returns every key or raises an error."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

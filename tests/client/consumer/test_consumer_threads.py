@@ -2,8 +2,6 @@
 ``close``.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Tests for the consumer: offsets, seeking, resets, faults and record order."""
 
-from __future__ import annotations
-
 import asyncio
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for fetch sessions: idle partitions cost nothing, and no record is skipped or repeated."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftlog import aio

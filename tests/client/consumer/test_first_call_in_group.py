@@ -1,7 +1,5 @@
 """A group consumer whose first call is not ``poll`` joins its group before handling that call."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests consumer groups through the public API: assignment, rebalances, commits, and faults."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

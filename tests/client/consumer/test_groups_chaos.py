@@ -2,8 +2,6 @@
 stabilises.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

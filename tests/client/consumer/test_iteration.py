@@ -1,7 +1,5 @@
 """Tests for iterating over a consumer: where iteration ends, and that two tasks cannot iterate at once."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

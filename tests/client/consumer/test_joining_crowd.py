@@ -1,7 +1,5 @@
 """A member that waits for its first assignment does not hold up the others."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators import heartbeat_steps

@@ -1,7 +1,5 @@
 """A table never answers for a key that it has seen in two partitions."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.consumer import key_places

@@ -1,7 +1,5 @@
 """The consumer reports a batch whose record count is wrong, and can continue after it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumers and tables learn when compaction has removed tombstones that they had not read, and only then."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.requests import fetch_response

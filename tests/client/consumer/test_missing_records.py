@@ -1,7 +1,5 @@
 """A consumer whose next records no longer exist gets an error, unless it has passed ``auto_offset_reset``."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

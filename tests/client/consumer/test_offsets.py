@@ -1,7 +1,5 @@
 """Tests for looking up the offsets of many partitions at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 from raftlog import aio

@@ -1,7 +1,5 @@
 """``send_offsets`` raises StaleMember while a partition has left with records that no commit covers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, suppress

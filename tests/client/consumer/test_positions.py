@@ -1,8 +1,6 @@
 """Positions stay exact under concurrency: another task closes the consumer, another thread seeks, or the
 first commit of a new group has to be repeated."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

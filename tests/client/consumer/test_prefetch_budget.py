@@ -1,7 +1,5 @@
 """``prefetch_bytes`` limits what a consumer holds, and a busy partition may use all of it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """``isolation=read_committed``: records of aborted transactions are hidden, and positions move past them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests that a bounded read includes what was committed before it began, or raises an error."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Group members that read until the end together read every record, no matter when they join."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,7 +1,5 @@
 """Tests seeking to a time whose records retention has removed."""
 
-from __future__ import annotations
-
 from raftlog.config import DAY_MS
 from tests.client.idle_world import IdleWorld
 

@@ -4,8 +4,6 @@ The topic has ten records, and a poll returns four. An interrupted program is wo
 poll began at offset 4. ``test_close_after_exception`` covers ordinary exceptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Tests for the blocking ``log.table``, including the copies that a process gets by unpickling."""
 
-from __future__ import annotations
-
 import pickle
 import threading
 import uuid

@@ -2,8 +2,6 @@
 not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

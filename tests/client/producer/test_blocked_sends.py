@@ -1,7 +1,5 @@
 """A blocking call ends even if the I/O thread is blocked, or belongs to the parent of a forked process."""
 
-from __future__ import annotations
-
 import gc
 import threading
 from collections.abc import Iterator

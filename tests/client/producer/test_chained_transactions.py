@@ -3,8 +3,6 @@
 They cover the requests that are sent, an unused next transaction, and a lost commit response.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What ``flush`` reports about failed records, and that no callback can stop a producer."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,8 +2,6 @@
 garbage-collected.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import weakref

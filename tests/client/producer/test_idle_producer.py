@@ -1,7 +1,5 @@
 """A producer whose partition has forgotten it still delivers its next record, also during a broker fault."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.api.extension import cluster_of

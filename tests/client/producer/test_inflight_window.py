@@ -1,7 +1,5 @@
 """Tests for the window of in-flight batches of one partition, and for how it handles errors."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

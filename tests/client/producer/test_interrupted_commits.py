@@ -1,7 +1,5 @@
 """A committed transaction is never reported as aborted, and no interruption disables a producer."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """The event loop hashes keys in bulk. Each record must still go where ``send`` would have put it."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

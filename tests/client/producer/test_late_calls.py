@@ -1,7 +1,5 @@
 """A call belongs to the transaction in which it began, also if it is still running when that ends."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import threading

@@ -1,7 +1,5 @@
 """``log.once`` on production brokers in virtual time: each id commits once, whatever happens around it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Batches for the same broker are sent in one request, and each gets its own response."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

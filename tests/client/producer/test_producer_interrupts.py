@@ -4,8 +4,6 @@ Each record must be sent once or not at all, and the producer must remain usable
 points is tested. Set ``INTERRUPTS=all`` to test every one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A batch that a machine resends after a long suspension is not stored twice, and hangs no transaction."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import DeliveryTimeout, TransactionAborted

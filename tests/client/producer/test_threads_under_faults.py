@@ -4,8 +4,6 @@ The seed decides what each thread does, but not how the threads interleave. Plai
 whose buffer is often full. Transactional writers end their blocks while other threads are still sending.
 """
 
-from __future__ import annotations
-
 import itertools
 import random
 import sys

@@ -1,7 +1,5 @@
 """Tests for the client's transactions, against production brokers in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

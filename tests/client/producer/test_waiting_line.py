@@ -1,7 +1,5 @@
 """Tests for the order in which sends go into a full buffer, against fake brokers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

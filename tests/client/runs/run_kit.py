@@ -1,7 +1,5 @@
 """A simulated cluster for tests of ``log.run``."""
 
-from __future__ import annotations
-
 from raftlog import aio
 from raftlog.net.rpc_cluster import DeleteRecordsRequest
 from tests.client.transaction_kit import TransactionWorld

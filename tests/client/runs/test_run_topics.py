@@ -2,8 +2,6 @@
 earlier releases.
 """
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Iterator

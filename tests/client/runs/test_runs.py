@@ -1,7 +1,5 @@
 """Tests that a restarted multi-step program runs only the steps that have not finished."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Coroutine, Iterator

@@ -4,8 +4,6 @@ On Debian, ``apt-get install chromium chromium-driver`` installs both. Set the e
 and CHROMEDRIVER to use other binaries.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Helpers for browser tests: open a page, wait for text, click and type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar

@@ -3,8 +3,6 @@
 The screenshots show a real, small cluster, but the history in the charts is synthetic.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import json

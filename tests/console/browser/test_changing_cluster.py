@@ -3,8 +3,6 @@
 Each dialog must then do exactly what its preview said, or nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests the Deployments pages in a real browser, with a stand-in for the supervisor."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests the action dialogs in a real browser, using only the keyboard, and on a phone-sized screen."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

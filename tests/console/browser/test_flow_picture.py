@@ -1,7 +1,5 @@
 """Tests in a real browser that the picture of a pipeline stays readable, whatever its shape."""
 
-from __future__ import annotations
-
 from random import Random
 from unittest.mock import patch
 

@@ -3,8 +3,6 @@
 No page may show an unknown figure as zero, an unknown list as empty, or an unknown state as healthy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

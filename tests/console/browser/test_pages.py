@@ -1,7 +1,5 @@
 """Tests the console's pages in a real browser."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests how the console shows a processor, in a real browser."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")

@@ -1,7 +1,5 @@
 """Tests the console with a login over TLS, and with archives in an object store and in a broken folder."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

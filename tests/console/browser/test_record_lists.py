@@ -1,7 +1,5 @@
 """Tests in a browser that the Records page lists what is there, and says what it cannot list."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The script of ``make screenshots`` patches the console's internals, so it breaks when those change."""
 
-from __future__ import annotations
-
 import pytest
 
 pytest.importorskip("selenium", reason="Selenium is not installed: pip install selenium")

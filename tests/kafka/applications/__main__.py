@@ -8,8 +8,6 @@ tests need Java 25, Maven 3.10 and PostgreSQL's server. Flink 1.20 also needs JD
 command.
 """
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import shutil

@@ -1,7 +1,5 @@
 """Flink copies a topic exactly once, with ``KafkaSource`` and ``KafkaSink``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import ClassVar
 

@@ -3,8 +3,6 @@
 ``EventTime.java`` describes how Flink is run. ``raftlog.EventTime`` lists the differences.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server with logical replication, on the loopback address."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Quix Streams keeps a sum for each key exactly once, and restores its state from a changelog topic."""
 
-from __future__ import annotations
-
 import itertools
 import json
 from pathlib import Path

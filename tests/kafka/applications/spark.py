@@ -1,7 +1,5 @@
 """Spark's Structured Streaming copies a topic: exactly once into files, and at least once into a topic."""
 
-from __future__ import annotations
-
 import json
 from functools import cache
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that run windows with named aggregates, and compare their results with DuckDB's."""
 
-from __future__ import annotations
-
 import inspect
 import json
 import random

@@ -1,7 +1,5 @@
 """Runs functions that take and return columns, in virtual time."""
 
-from __future__ import annotations
-
 import json
 from datetime import datetime
 

@@ -1,7 +1,5 @@
 """Tests for ``log.process`` functions that hang, block, or depend on the thread that they run on."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import signal

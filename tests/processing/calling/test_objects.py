@@ -1,7 +1,5 @@
 """Tests for serializers, inherited metadata, reordered batches and a model's lifetime in ``log.process``."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import weakref

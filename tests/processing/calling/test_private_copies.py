@@ -1,7 +1,5 @@
 """Tests that results stay right if user code changes what it receives, or reuses what it has returned."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

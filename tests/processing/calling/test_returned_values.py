@@ -1,7 +1,5 @@
 """Tests which records are written for what a function returns, with and without a serializer."""
 
-from __future__ import annotations
-
 import zlib
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Tests functions with ``batch_format`` that filter, split or yield their rows."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

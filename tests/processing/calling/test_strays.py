@@ -1,7 +1,5 @@
 """Tests how ``schema="json"`` treats records whose fields have unusual types."""
 
-from __future__ import annotations
-
 import json
 import re
 

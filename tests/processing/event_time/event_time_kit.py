@@ -1,7 +1,5 @@
 """Times and a simulated cluster for the tests of watermarks and idle inputs."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import EventTime, agg, windows

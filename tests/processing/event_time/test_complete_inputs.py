@@ -1,7 +1,5 @@
 """Outputs keep their event time, a drain counts a whole input, and a replay counts what a live run has."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Simulated processors whose functions fail, in each mode of ``log.process``."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

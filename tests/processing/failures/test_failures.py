@@ -1,7 +1,5 @@
 """Tests that run each kind of failure against every mode of ``log.process``, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import re

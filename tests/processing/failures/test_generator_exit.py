@@ -1,7 +1,5 @@
 """Tests that GeneratorExit from user code is a failure, although Python also closes coroutines with it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests in virtual time that a worker whose calls only fail gets a new object or process."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Tests that every kind of invalid record makes a worker wait, until ``dead_letter_on`` names its class."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

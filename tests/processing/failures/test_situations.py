@@ -1,7 +1,5 @@
 """Runs every situation against every way to execute user code, on a simulated cluster in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A simulated cluster in which a processor's input gets more partitions."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """``regroup(partitions=...)`` gives a running pipeline more partitions, and its state moves with the keys."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

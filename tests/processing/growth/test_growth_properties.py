@@ -1,7 +1,5 @@
 """Pipelines that grow at random moments, under kills and rollbacks, give the results of DuckDB."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

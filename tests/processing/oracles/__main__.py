@@ -1,7 +1,5 @@
 """Runs random windows and joins: ``python -m tests.processing.oracles --first N --count 300``."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

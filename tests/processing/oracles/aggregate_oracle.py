@@ -1,7 +1,5 @@
 """Checks the value of each named aggregate against plain Python, by the table in the manual's reference."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any

@@ -5,8 +5,6 @@ hopping windows it misses. Each such *straggler* therefore has a power of two of
 The sum of that field tells an oracle which stragglers a result includes.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

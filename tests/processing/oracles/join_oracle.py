@@ -1,7 +1,5 @@
 """Checks the results of a join against a nested loop over its input."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The checks use only what a user can see: the sink, the late records, the dead letters and ``log.state``.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter

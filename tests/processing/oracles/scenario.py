@@ -1,7 +1,5 @@
 """Draws a program, its input and a series of mishaps from one seed, and checks the pipeline throughout."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable

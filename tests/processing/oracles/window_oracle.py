@@ -1,7 +1,5 @@
 """Checks the results of a window against plain loops over its input."""
 
-from __future__ import annotations
-
 import json
 from bisect import bisect_left, bisect_right
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Helpers for pipelines with ``regroup``: a simulated cluster, and random pipelines with their SQL."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

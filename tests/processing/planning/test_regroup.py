@@ -1,7 +1,5 @@
 """Tests in virtual time for ``raftlog.regroup``, and for the rules of time between stages and in tables."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 Every stream is a table of a key ``k``, a time ``t`` and a number ``v``, so that any two steps fit together.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

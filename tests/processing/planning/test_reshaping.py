@@ -1,7 +1,5 @@
 """Tests in virtual time for adding and removing the stages of a pipeline, also after a failed deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import threading

@@ -1,7 +1,5 @@
 """Tests that the order of a set, which differs between processes, does not affect a pipeline."""
 
-from __future__ import annotations
-
 from itertools import permutations
 
 import pytest

@@ -1,7 +1,5 @@
 """A function that copies numbered records, and a helper that reads the numbers back."""
 
-from __future__ import annotations
-
 
 def numbers(world, topic="out"):
     return sorted(int(each.split()[0]) for each in world.values(topic))

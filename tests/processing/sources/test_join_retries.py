@@ -1,7 +1,5 @@
 """A retried record of a join is either joined, or rejected while its dead letter stays."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import EventTime, joins

@@ -1,7 +1,5 @@
 """A processor's offsets are kept as long as its topic exists. Other groups' offsets expire as in Kafka."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.coordinators import group_offsets

@@ -1,7 +1,5 @@
 """When ``order`` changes, a group resumes from its offsets, or fails with advice that fixes the problem."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

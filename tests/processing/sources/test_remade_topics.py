@@ -1,7 +1,5 @@
 """Tests for ``log.process`` while its topics are deleted and recreated."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tests in virtual time that a retried dead letter is reprocessed only by the group that failed on it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -2,8 +2,6 @@
 then reported in its statistics, in health and in a metric.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """A run with ``until="end"`` waits for an open transaction, but not once it is asked to stop."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How many tasks a worker with ``order="none"`` and threads holds."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated cluster for processors with keyed state, and functions for them."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable

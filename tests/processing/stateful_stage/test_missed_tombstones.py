@@ -1,7 +1,5 @@
 """Processors that resume after compaction has removed tombstones which they had not read."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from functools import partial

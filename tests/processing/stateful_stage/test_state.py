@@ -1,7 +1,5 @@
 """Tests in virtual time for keyed state, timers, event time, windows and joins in ``log.process``."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Tests in virtual time for how a worker with a backlog combines several batches into one transaction."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

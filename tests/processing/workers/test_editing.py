@@ -1,7 +1,5 @@
 """Ctrl-C stops a processor, and edited code replaces the earlier version in its process."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import signal

@@ -1,7 +1,5 @@
 """Mistakes in the function or the arguments of ``log.process`` cause an error or a warning."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A run with ``until`` that finds no new records ends without waiting for a timer."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog import EventTime, State, agg, windows

@@ -1,7 +1,5 @@
 """Tests in virtual time for how ``log.process`` overlaps calls with commits, and how it sends its outputs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """``log.process`` needs no more permissions than the manual lists."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

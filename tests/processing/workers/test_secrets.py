@@ -1,7 +1,5 @@
 """Tests that the errors of user code lose the secrets in their URLs before they are stored or logged."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.client.work.dead_letters import format_error

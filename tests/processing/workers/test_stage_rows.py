@@ -1,7 +1,5 @@
 """Tests in virtual time for what a pipeline's stages report about themselves."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for how ``describe_group``, the health check and the metrics report processors and stalled groups."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """Tests for the supervisor and its autoscaler, with simulated workers in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

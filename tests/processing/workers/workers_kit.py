@@ -1,7 +1,5 @@
 """Simulated clusters for the tests of a processor's loop, and of the status that it reports."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from raftlog.api.extension import cluster_of

@@ -1,7 +1,5 @@
 """Cases in which wall clocks jump. The data that can expire is only minutes old, and must be kept."""
 
-from __future__ import annotations
-
 from tests.published.case import case
 from tests.published.client_process import ClientProcess
 from tests.published.cluster import Cluster

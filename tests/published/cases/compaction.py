@@ -1,7 +1,5 @@
 """Cases in which compaction removes old records while faults are injected."""
 
-from __future__ import annotations
-
 from tests.published.case import case
 from tests.published.cases.damage import start_all
 from tests.published.cluster import Cluster

@@ -2,8 +2,6 @@
 restarted.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cases with full, slow and thinly provisioned disks."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A one-hour case that combines all workloads and faults."""
 
-from __future__ import annotations
-
 import resource
 import threading
 import time

@@ -1,7 +1,5 @@
 """Cases without any fault."""
 
-from __future__ import annotations
-
 from tests.published.case import case
 from tests.published.cluster import Cluster
 from tests.published.publications import BUFSTREAM_OFFSETS

@@ -1,7 +1,5 @@
 """Cases with replica moves, broker replacements and elections."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

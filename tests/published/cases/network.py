@@ -1,7 +1,5 @@
 """Cases with network partitions and delayed messages."""
 
-from __future__ import annotations
-
 import time
 
 from tests.published.case import case

@@ -1,7 +1,5 @@
 """Cases in which processes pause and resume, as on a machine that swaps or is live-migrated."""
 
-from __future__ import annotations
-
 import time
 
 from tests.published.case import case

@@ -1,7 +1,5 @@
 """Cases with power cuts and failed file systems."""
 
-from __future__ import annotations
-
 import shutil
 
 from tests.published.case import case

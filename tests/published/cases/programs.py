@@ -1,7 +1,5 @@
 """Cases with programs that die during transactions, or that share a transactional id."""
 
-from __future__ import annotations
-
 import time
 from itertools import cycle
 

@@ -1,7 +1,5 @@
 """Cases in which a disk corrupts data while its broker is running."""
 
-from __future__ import annotations
-
 import zlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A case that secures a cluster under load and faults: first TLS, then users, then permissions."""
 
-from __future__ import annotations
-
 from raftlog.security.authority import Authority
 from tests.published.case import case
 from tests.published.cluster import Cluster

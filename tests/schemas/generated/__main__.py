@@ -4,8 +4,6 @@ Each seed gives one schema of each format, with values. The command prints each 
 then what it has checked. Its exit code is 1 if anything has failed. It needs no Ray.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import traceback

@@ -4,8 +4,6 @@ Recursive types outside of unions are left out, because raftlog rejects such a s
 ``fixed`` of size 0, which fastavro rejects since 1.16.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """What the generators of all formats return, and the extreme values that they share."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from dataclasses import dataclass

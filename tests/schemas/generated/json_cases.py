@@ -3,8 +3,6 @@
 Values have only declared properties, because the manual says that others are dropped.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta

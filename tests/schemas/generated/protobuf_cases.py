@@ -1,7 +1,5 @@
 """Draws proto2 and proto3 files from the whole language, and writes values for them with Google's library."""
 
-from __future__ import annotations
-
 from datetime import date
 from itertools import count
 from random import Random

@@ -2,8 +2,6 @@
 handle both cases.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Journal (WAL) files are reused, and none is dropped before its contents are stored elsewhere."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Searching a journal file for SYNC_MARK records."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.storage.journal.format import (

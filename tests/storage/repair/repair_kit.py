@@ -1,7 +1,5 @@
 """Helpers that build stores with several segments, damage them, and repair them step by step."""
 
-from __future__ import annotations
-
 from raftlog.raft.types import HardState
 from raftlog.record.frame import FrameKind
 from raftlog.storage.real_disk import RealDisk

@@ -1,7 +1,5 @@
 """Damaged snapshots are repaired from peers, and the operator is told of the damage."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import DamagedData

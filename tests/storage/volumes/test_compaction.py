@@ -1,7 +1,5 @@
 """Compaction keeps the newest value of each key unchanged, whatever is written and whenever it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import replace

@@ -2,8 +2,6 @@
 efficiently.
 """
 
-from __future__ import annotations
-
 from raftlog.storage.volumes.newest_keys import BUCKETS, BitSet, NewestKeys
 
 ENTRY_BYTES = 24

@@ -1,7 +1,5 @@
 """Removed volume files are closed, because an open file would keep its disk space."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

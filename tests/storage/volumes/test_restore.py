@@ -1,7 +1,5 @@
 """A damaged volume file is rebuilt from the valid parts of all its replicas."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

@@ -1,7 +1,5 @@
 """A volume file received from a peer gets its final name only when it is complete and verified."""
 
-from __future__ import annotations
-
 import random
 from hashlib import sha256
 

@@ -1,7 +1,5 @@
 """Any damage in a volume file is detected when it is read, and wrong data is never returned."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A log with real batches and transactions, and a plain dictionary of what compaction must keep."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Follows a compacted topic with ``log.table``."""
 
-from __future__ import annotations
-
 from tests.published.client import Client
 from tests.world.clients.trying import trying
 

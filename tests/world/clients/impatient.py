@@ -2,8 +2,6 @@
 relies on automatic commits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from raftlog.client.producer.delivery import Delivery

@@ -4,8 +4,6 @@ At regular intervals, a simulated *deployment* briefly stops all members of the 
 adds a partition and writes to it. Members also leave and rejoin between deployments.
 """
 
-from __future__ import annotations
-
 import math
 import random
 

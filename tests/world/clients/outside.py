@@ -4,8 +4,6 @@ Its history file serves as the database, with one line per transaction. After a 
 from the stored offsets.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import raftlog

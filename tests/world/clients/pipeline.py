@@ -1,7 +1,5 @@
 """Uses ``log.process`` to copy each record of a topic to another topic exactly once."""
 
-from __future__ import annotations
-
 from raftlog.record.types import Record
 from tests.published.client import Client
 from tests.published.plain_clients import value_of

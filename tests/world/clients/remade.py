@@ -10,8 +10,6 @@ found    topic, round, values: all that a new reader found before the topic was 
 =======  =============================================================================================
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from raftlog import Log

@@ -1,7 +1,5 @@
 """A share group of Kafka's protocol, with librdkafka's consumer."""
 
-from __future__ import annotations
-
 from confluent_kafka import AcknowledgeType, KafkaException, ShareConsumer
 
 from tests.published.client import Client

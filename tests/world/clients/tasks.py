@@ -2,8 +2,6 @@
 same transaction that finishes the task. Each task must therefore have exactly one result.
 """
 
-from __future__ import annotations
-
 from raftlog.errors import RaftlogError
 from tests.published.client import Client
 from tests.world.clients.trying import trying

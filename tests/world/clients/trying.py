@@ -1,7 +1,5 @@
 """Retries operations that a fault has interrupted."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from raftlog.errors import RaftlogError

@@ -1,7 +1,5 @@
 """Gives one broker access to the archive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -2,8 +2,6 @@
 ``flush="archive"``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

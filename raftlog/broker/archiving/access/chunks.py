@@ -5,8 +5,6 @@ around the wanted bytes, and concurrent readers of a chunk share one request. Do
 than consuming it, so the next chunks are prefetched for sequential readers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Final, TypeAlias

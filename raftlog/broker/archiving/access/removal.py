@@ -15,8 +15,6 @@ Removal therefore works across restarts and leader changes. When that cut has be
 the object and its marker are both removed. No clock is involved.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Mapping

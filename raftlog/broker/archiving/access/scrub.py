@@ -4,8 +4,6 @@ A listing reveals missing and truncated objects, but other damage shows only whe
 periodic check of the archive therefore reads a few objects, in round-robin order.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from typing import Final, Generic, TypeVar
 

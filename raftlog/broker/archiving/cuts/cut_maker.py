@@ -22,8 +22,6 @@ The newest cut and its archived log files (tails) describe everything that the a
 metadata leader reads them, so brokers need not remember anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -9,8 +9,6 @@ every broker records the positions (*marks*) of its Raft groups during the pause
 therefore consistent with each other.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_right

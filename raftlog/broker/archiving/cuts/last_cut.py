@@ -1,7 +1,5 @@
 """Saves all Raft groups that a broker leads to the archive, before the whole cluster stops."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any, Final

@@ -6,8 +6,6 @@ record that was acknowledged. Brokers keep a topic closed for only a few seconds
 request to close the topic. If the deletion fails or this broker dies, the topic reopens by itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from typing import Final

@@ -7,8 +7,6 @@ The replicas then upload what is missing and remove what is no longer needed
 the leader of the metadata group, and so are those of partitions that a restore of the cluster has removed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -21,8 +21,6 @@ unfinished tasks that outlive retention (``broker/queues/queue_compaction.py``),
 to wait for the archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_right

@@ -15,8 +15,6 @@ If the process is killed, run it again. It skips the Raft groups that are alread
 their new configurations are survivors. A group with a replica on an old copy starts one more timeline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections import Counter

@@ -30,8 +30,6 @@ transactions. If any group has lost data, all partitions of ``__transactions`` t
 even those that have lost no member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum

@@ -4,8 +4,6 @@ A disk that was believed to be lost may come back later. The health check then u
 records on that disk are missing from the cluster. Brokers never read the file.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

@@ -15,8 +15,6 @@ The outcome depends on the arguments of the start:
 If the archive proves that a majority of the disks are old copies, the start requires ``take_over``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Final, NamedTuple
 

@@ -7,8 +7,6 @@ there. The volume files of compacted topics are copied, because their replicas k
 No broker may start until all of them have finished. Until then, their identities are marked ``recovering``.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import partial

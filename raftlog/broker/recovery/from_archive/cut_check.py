@@ -4,8 +4,6 @@ A damaged or missing object loses only the data that it held. What remains of ea
 written to a new archived log file (tail). As a result, all brokers restore from the same, intact cut.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping

@@ -12,8 +12,6 @@ There are two legitimate ways to lose committed entries, and neither counts as p
   log more recent than the archive's.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias, cast

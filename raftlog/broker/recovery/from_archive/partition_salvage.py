@@ -11,8 +11,6 @@ remaining records are therefore moved from the archived log files (tails) into v
 continues from a snapshot after them, as it does after a clean stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict, deque
 from collections.abc import Collection, Iterable, Iterator, Sequence

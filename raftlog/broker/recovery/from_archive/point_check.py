@@ -1,7 +1,5 @@
 """Verifies a restore point, and describes what restoring it would do. Nothing here writes to the archive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Fills the placeholders of absent segment files, once an operator has put a file back on another replica."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Final
 

@@ -4,8 +4,6 @@ Compaction, archiving and the salvage of volumes leave out damaged records, and 
 old files. This is the step that makes a loss final, so it reads every copy of those records again.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final

@@ -5,8 +5,6 @@ loss has aborted. It also removes each consent that is no longer needed, so that
 fault.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple

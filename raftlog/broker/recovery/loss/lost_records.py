@@ -1,7 +1,5 @@
 """Lets a leader rewrite the files that have lost records, so that the partition can continue without them."""
 
-from __future__ import annotations
-
 import logging
 
 from raftlog.broker.partitions.record_replica import RecordReplica

@@ -11,8 +11,6 @@ Records below the partition's log start offset count as given up, because no rea
 Until then, the checks in this module raise Busy, with the blocked ranges in the error's details.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from raftlog.broker.partitions.host import PartitionHost

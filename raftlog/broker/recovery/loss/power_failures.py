@@ -10,8 +10,6 @@ is reused. A leader can be missing acknowledged records in two ways:
   after a long time without a leader.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from raftlog.raft.raw_node import RawNode

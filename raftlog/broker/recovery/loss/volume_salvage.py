@@ -4,8 +4,6 @@ The records around the damage then become readable again, and new replicas can c
 which records are lost (:mod:`raftlog.broker.requests.reading`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

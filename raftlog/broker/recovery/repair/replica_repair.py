@@ -33,8 +33,6 @@ some disk can read them, or until the user accepts the loss
 segments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -13,8 +13,6 @@ other bytes on the disk, which of them belong to this log.
 A peer whose disk cannot read the range may still have it, and says so in its response.
 """
 
-from __future__ import annotations
-
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final

@@ -1,7 +1,5 @@
 """Health rules for the archive."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime

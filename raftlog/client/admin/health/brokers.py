@@ -1,7 +1,5 @@
 """Health rules for brokers, their placement on nodes, and the controller."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

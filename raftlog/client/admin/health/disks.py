@@ -1,7 +1,5 @@
 """Health rules for the brokers' disks, and for what earlier clusters and removed brokers have left there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

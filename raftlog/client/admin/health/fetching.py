@@ -1,7 +1,5 @@
 """Fetches the descriptions that the health rules need from a running cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

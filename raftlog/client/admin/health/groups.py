@@ -1,7 +1,5 @@
 """Health rules for consumer groups and processors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import Final

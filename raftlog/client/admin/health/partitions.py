@@ -1,7 +1,5 @@
 """Health rules for partitions that lack a leader, replicas or records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from raftlog.client.admin.descriptions import ClusterDescription, PartitionDescription, TopicDescription

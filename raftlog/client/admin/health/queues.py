@@ -1,7 +1,5 @@
 """Health rules for task queues and dead letters."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Final

@@ -1,7 +1,5 @@
 """Lists all health rules, and applies them to the descriptions of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Summarises the problems of a cluster in one sentence."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Defines the type of a health rule, and the input that every rule receives."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias

@@ -1,7 +1,5 @@
 """Health rules for the TLS certificates of brokers and clients."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Health rules for topics that are blocked, or whose clients are set up wrongly."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Health rules for results that may be wrong although nothing has failed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

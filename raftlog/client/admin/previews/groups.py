@@ -1,7 +1,5 @@
 """Previews of resetting and deleting consumer groups."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple

@@ -6,8 +6,6 @@ user may take minutes to confirm. The caller therefore previews the same request
 any basis, so they neither prevent the change nor are affected by it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple

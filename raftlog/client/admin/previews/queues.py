@@ -1,7 +1,5 @@
 """Previews of resetting and deleting task queues."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from raftlog.client.admin.methods import CALL_TIMEOUT_S, OfCluster

@@ -1,7 +1,5 @@
 """Dry runs of changes to users, ACLs and quotas. Each raises the error that the change itself would."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Previews of creating, changing and deleting topics, and of deleting their records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Previews of aborting transactions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

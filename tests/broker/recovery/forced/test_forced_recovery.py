@@ -4,8 +4,6 @@ A recovery begins a new history of the log (a *timeline*) by appending an entry 
 only a replica that has this entry may become leader.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.recovery.forced.loss_assessment import DataLoss

@@ -2,8 +2,6 @@
 brokers are recovered each time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 

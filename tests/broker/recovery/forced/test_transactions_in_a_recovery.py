@@ -1,7 +1,5 @@
 """A transaction that is open during ``raftlog recover`` commits none of its records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress

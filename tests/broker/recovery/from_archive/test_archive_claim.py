@@ -1,7 +1,5 @@
 """A cluster can detach from its archive, move it, or switch to a copy of it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A cluster stops and loses all of its disks, and a new cluster is restored from the archive."""
 
-from __future__ import annotations
-
 import random
 import subprocess
 import sys

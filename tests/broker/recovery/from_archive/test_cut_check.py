@@ -4,8 +4,6 @@ A *cut* is a snapshot of the cluster in the archive. It refers to *tails* (archi
 *volumes* (files of older records).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from contextlib import suppress

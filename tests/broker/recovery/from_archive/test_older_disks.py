@@ -1,7 +1,5 @@
 """A start on old copies of most disks is rejected, but no legitimate way to be behind the archive is."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests that restore a cluster from a damaged archive, after restarts, compactions or earlier restores."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A cluster is restored from a copy that was made while the original archive was in use."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.broker.archiving.archive_kit import Site, close_clusters  # noqa: F401

@@ -1,7 +1,5 @@
 """A file that no replica has is kept missing, and is read again if it returns, until its loss is accepted."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.partitions.partition_replica import PartitionReplica

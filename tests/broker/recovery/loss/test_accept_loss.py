@@ -1,7 +1,5 @@
 """A consent covers one loss, and that loss stays as small as the damage."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import struct

@@ -1,7 +1,5 @@
 """Records that are damaged on every replica are lost only if no copy is left, and never block the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -2,8 +2,6 @@
 ones.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.broker.recovery.forced.loss_assessment import DataLoss

@@ -1,7 +1,5 @@
 """Intact records between two corrupt places are either readable, or kept until a user gives them up."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

@@ -1,7 +1,5 @@
 """When one replica on a broker is damaged, all its other replicas keep running."""
 
-from __future__ import annotations
-
 import pytest
 
 from raftlog.errors import DamagedData, UnknownReplica

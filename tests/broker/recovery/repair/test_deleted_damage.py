@@ -1,7 +1,5 @@
 """Damaged records that ``delete_records`` has passed count as given up."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 import pytest

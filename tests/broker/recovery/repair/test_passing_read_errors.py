@@ -1,7 +1,5 @@
 """Records that a disk cannot read are kept until they are readable, repaired, or accepted as lost."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from contextlib import closing

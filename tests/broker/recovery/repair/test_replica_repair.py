@@ -1,7 +1,5 @@
 """Damaged replicas are repaired in place from their peers while clients keep reading and writing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 from unittest.mock import AsyncMock

@@ -1,7 +1,5 @@
 """A broker whose disk fails to read is repaired or hands over, and scrubbing finds what nobody reads."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest
