@@ -70,7 +70,7 @@ def test_argo_cd_installs_changes_and_removes_a_release(running_argo_cd):
 
 
 def application(*sync_options: str) -> dict:
-    """Return the Application of docs/operate/kubernetes.md, for the rig's repository."""
+    """Return the Application of deploy/helm/README.md, for the rig's repository."""
     metadata = {"name": "raftlog", "namespace": argo_cd.NAMESPACE}
     return {
         "apiVersion": "argoproj.io/v1alpha1",

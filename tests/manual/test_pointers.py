@@ -17,11 +17,12 @@ POINTER = re.compile(
 )
 CONTINUATION = re.compile(r"""["']\n *f?["']""")
 """Matches the break between two parts of a string that continues on the next line."""
+COMMENT_MARK = re.compile(r"(?m)^ *# ")
 
 
 def dead_pointers(text: str) -> Iterator[str]:
     """Yield the pointers in a text whose page or section does not exist."""
-    for found in POINTER.finditer(" ".join(CONTINUATION.sub("", text).split())):
+    for found in POINTER.finditer(" ".join(COMMENT_MARK.sub("", CONTINUATION.sub("", text)).split())):
         page = manual.ROOT / found["page"]
         section = manual.anchor(found["title"]) if found["title"] else found["anchor"]
         if not page.is_file() or (section and section not in manual.anchors(page)):
@@ -44,6 +45,7 @@ def test_pointers_to_the_manual_lead_somewhere():
         ("see docs/MONITORING.md", True),
         ("see docs/operate/monitor.md#alarms", True),
         ("See *Alarms* in docs/operate/monitor.md", True),
+        ('# Follow "Alarms"\n# in docs/operate/monitor.md', True),
         ("'follow \"Alarms\" in '\n    'docs/operate/monitor.md'", True),
     ],
 )

@@ -17,7 +17,7 @@ createCluster: true
 # cluster, and cannot be undone (docs/operate/upgrade.md). With any other value, the chart rejects it, and changes nothing.
 upgradeTo: 0
 
-# Any change of this string replaces all Ray pods, one at a time. Use it after you have rotated a Secret.
+# Any change of this string replaces all Ray pods, one at a time. Use it after you have rotated a Secret, but not Ray's token.
 restartedAt: ""
 
 # Replaces the release's name in the names of all objects. Set it if this chart is a dependency of another chart. Never

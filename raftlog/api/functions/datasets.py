@@ -54,7 +54,10 @@ def read_topic(
 
     The Dataset keeps each partition's order. It is read in tasks of 8 to 256 MiB, about four for each CPU.
     Tasks fetch old records directly from the archive, or with a warning through the brokers if they have no
-    access to it. A record without a timestamp has null there.
+    access to it. A record without a timestamp has null there. A ``union`` takes the settings of its first
+    Dataset, so put this one first to keep the order. If the order does not matter, it is faster to set
+    ``ds.context.execution_options.preserve_order = False``. Leave Ray's ``enable_ray_data_reconstruction``
+    off, because raftlog cannot check its retries.
 
     If compaction passes the end of the Dataset, it raises OffsetOutOfRange instead of omitting keys. With
     ``group`` it does not, because the next read gets the newer records. With an explicit ``end``, you get

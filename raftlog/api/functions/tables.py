@@ -67,7 +67,9 @@ def write_iceberg(
     **Debezium.** Events may be wrapped in ``payload``. A delete event takes its key from ``before``, or from
     the record's key if that is null and the topic is read with ``key_schema``. Every upsert handles
     Debezium's default placeholder for unchanged values, so the connector may unwrap its events. Erased values
-    cannot be reported in such rows, or in very long ``numeric`` and ``varbit`` values.
+    cannot be reported in such rows, or in very long ``numeric`` and ``varbit`` values. Values are stored as
+    the connector has encoded them: a date is a number of days, and a decimal is Base64 text unless you set
+    ``decimal.handling.mode``.
 
     **Iceberg.** A column with durations, or with an empty name in an explicit schema, raises ConfigError.
     pyiceberg 0.12 reads a null list or map of structs back as an empty one. Unless they are set, the write
