@@ -197,8 +197,10 @@ def abort(
                 )
             preview = partial(previews.abort_hanging, topic, partition, producer_id, epoch)
             question = f"Abort the hanging transaction in {topic}[{partition}]?"
-        confirm_and_apply(log, preview, question, asks=not yes)
-    console().print("the transaction is aborted")
+        was_open = confirm_and_apply(log, preview, question, asks=not yes)
+    console().print(
+        "the transaction is aborted" if was_open else "no transaction was aborted, and the producer is fenced"
+    )
 
 
 def _format_age(start_ms: int) -> str:

@@ -250,6 +250,8 @@ class AbortTransactionRequest(Request[Empty], frozen=True):
     hanging: HangingTransaction | None = None
     expected: tuple[int, int] | None = None
     """If this is set, the request is rejected unless a transaction of this (producer id, epoch) is open."""
+    only_fences: bool = False
+    """If this is set, the request is rejected if it would abort a transaction."""
 
     api = 65
     response = Empty

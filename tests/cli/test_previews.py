@@ -3,10 +3,12 @@
 from collections.abc import Callable
 
 import pytest
+from msgspec.structs import replace
 from waiting import PATIENCE_S
 
 from raftlog.cli import groups, previews
 from raftlog.client.admin.previews import preview
+from raftlog.client.admin.previews.transactions import TransactionPreviews
 from tests.console.console_kit import committed, make_dead_letters, recreate, write
 
 
@@ -123,3 +125,25 @@ def test_the_next_transaction_is_not_aborted(cluster, name, confirm, monkeypatch
         result = confirm(f"transactions abort {name}", begin_the_next)
         assert "no other one was aborted" in result.stderr if is_last_moment else is_rejected(result)
         transactions[1].commit()
+
+
+@pytest.mark.parametrize("state", ["prepare_abort", "prepare_commit", "complete_commit"])
+def test_a_transaction_that_begins_after_an_ended_one_is_not_aborted(
+    cluster, name, run, monkeypatch, state
+) -> None:
+    describe = TransactionPreviews.describe_transaction
+
+    async def describe_earlier(self, transactional_id):
+        return replace(await describe(self, transactional_id), state=state)
+
+    monkeypatch.setattr(TransactionPreviews, "describe_transaction", describe_earlier)
+    # The end of the block raises if the transaction was aborted.
+    with cluster.log.producer(transactional_id=name) as producer, producer.transaction():
+        producer.send(name, b"next").result(PATIENCE_S)
+        assert is_rejected(run("transactions", "abort", name, "--yes"))
+
+
+def test_a_committed_transaction_is_not_reported_as_aborted(cluster, name, run) -> None:
+    with cluster.log.producer(transactional_id=name) as producer, producer.transaction():
+        producer.send(name, b"kept")
+    assert "no transaction was aborted" in run("transactions", "abort", name, "--yes").stdout

@@ -111,9 +111,18 @@ class TransactionMethods(ClusterMethods):
         await self.describe_transaction(transactional_id)
         await self._abort(transactional_id, None, timeout)
 
-    async def _abort(self, transactional_id: str, expected: tuple[int, int] | None, timeout: float) -> None:
+    async def _abort(
+        self,
+        transactional_id: str,
+        expected: tuple[int, int] | None,
+        timeout: float,
+        *,
+        only_fences: bool = False,
+    ) -> None:
         view = await self._coordinator_of(transactional_id)
-        request = AbortTransactionRequest(view.topic_id, view.index, transactional_id, expected=expected)
+        request = AbortTransactionRequest(
+            view.topic_id, view.index, transactional_id, expected=expected, only_fences=only_fences
+        )
         await self._cluster.call_leader(view, request, timeout=timeout)
 
     async def open_transactions(self, topic: str) -> list[OpenTransaction]:

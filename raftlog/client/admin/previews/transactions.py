@@ -16,8 +16,8 @@ _HIDDEN: Final = "Consumers that read only committed records will not see the re
 
 
 @dataclass(frozen=True, kw_only=True)
-class AbortPreview(Preview[None]):
-    """The preview of an abort."""
+class AbortPreview(Preview[bool]):
+    """The preview of an abort. Its ``apply`` returns ``is_open``."""
 
     is_open: bool
     """False if the abort only ends the producer's epoch."""
@@ -29,20 +29,27 @@ class TransactionPreviews(TransactionMethods, OfCluster):
     async def abort(self, transactional_id: str) -> AbortPreview:
         """Preview :meth:`abort_transaction`."""
         found = await self.describe_transaction(transactional_id)
-        is_open = found.state in ("ongoing", "prepare_abort")
-        expected = (found.producer_id, found.epoch) if found.state == "ongoing" else None
+        # In the "prepare" states, the outcome is final and only the markers are missing. An abort would wait
+        # for them, and then meet the producer's next transaction.
+        is_open = found.state == "ongoing"
+        expected = (found.producer_id, found.epoch) if is_open else None
         # Some Kafka clients keep their epoch from one transaction to the next, so compare the start too.
         start = Tolerant(found.start_ms, lambda start_ms: abs(start_ms - found.start_ms) < _START_JITTER_MS)
+        identity = (found.producer_id, found.epoch, is_open)
+
+        async def apply(_: bool) -> bool:
+            await self._abort(transactional_id, expected, CALL_TIMEOUT_S, only_fences=not is_open)
+            return is_open
 
         # An abort without an open transaction is allowed, because a hanging transaction of this id can be
         # aborted only after its epoch has ended.
         only_fences = (
-            f"{transactional_id} has no open transaction ({found.state}), so aborting only fences its "
-            "producer by ending the current epoch"
+            f"{transactional_id} has no open transaction whose outcome can still change, so aborting only "
+            "fences its producer by ending the current epoch"
         )
         return AbortPreview(
-            basis={"the transaction": (found.producer_id, found.epoch, is_open), "its start": start},
-            apply=lambda _: self._abort(transactional_id, expected, CALL_TIMEOUT_S),
+            basis={"the transaction": identity, "its start": start if is_open else None},
+            apply=apply,
             says=f"{_HIDDEN} Its producer will get a TransactionAborted error." if is_open else "",
             warnings=[] if is_open else [only_fences],
             is_open=is_open,
@@ -50,11 +57,16 @@ class TransactionPreviews(TransactionMethods, OfCluster):
 
     async def abort_hanging(self, topic: str, partition: int, producer_id: int, epoch: int) -> AbortPreview:
         """Preview :meth:`abort_hanging_transaction`."""
+
+        async def apply(_: bool) -> bool:
+            await self.abort_hanging_transaction(topic, partition, producer_id, epoch)
+            return True
+
         for found in await self.open_transactions(topic):
             if (found.partition, found.producer_id, found.epoch) == (partition, producer_id, epoch):
                 return AbortPreview(
                     basis={"the transaction": found.first_offset},
-                    apply=lambda _: self.abort_hanging_transaction(topic, partition, producer_id, epoch),
+                    apply=apply,
                     says=_HIDDEN,
                     is_open=True,
                 )
