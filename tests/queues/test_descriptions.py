@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 from waiting import PATIENCE_S, until
@@ -67,3 +68,21 @@ def test_the_age_of_the_oldest_task_includes_the_time_before_a_restart(world: Qu
         world.cluster.start_broker(broker_id)
     world.cluster.exchange_addresses()
     assert world.use(lambda log: log.describe_queue(TOPIC)).oldest_s == pytest.approx(125, abs=5)
+
+
+@pytest.mark.parametrize("unfinished", [0, 2])
+def test_a_new_leader_does_not_count_a_marker_as_a_task(world: QueueWorld, unfinished: int) -> None:
+    async def fail_one(log) -> None:
+        async with log.queue(TOPIC, retries=0) as queue:
+            (task,) = await queue.take(timeout=10)
+            with suppress(ValueError):
+                async with task:
+                    raise ValueError("becomes a dead letter, in a transaction")
+
+    world.put(b"bad")
+    world.use(fail_one)
+    for _ in range(unfinished):
+        world.put(b"waiting")
+    world.loop.run_for(5)
+    world.cluster.kill_broker(world.leader())
+    assert world.use(lambda log: log.describe_queue(TOPIC)).size == unfinished

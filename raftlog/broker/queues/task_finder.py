@@ -2,6 +2,7 @@
 keys.
 """
 
+import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
@@ -188,6 +189,36 @@ class TaskFinder:
         return Runs.of(
             record.offset for record in records if is_for_another_group(record.headers, topic, group)
         )
+
+
+class NonTaskFinder:
+    """Finds the offsets that hold no task, among those that a new leader withholds from workers.
+
+    The queue's own scan must not touch these offsets yet, because it would deliver their tasks. Without this
+    scan, a transaction marker would count as a waiting task after each change of leader.
+    """
+
+    def __init__(self, replica: RecordReplica, queue: QueueState, group: str) -> None:
+        self._finder = TaskFinder(replica, queue, group)
+        self.found = Runs()
+
+    async def scan(self, end: int, reads_max: int) -> None:
+        """Continue the scan up to the offset ``end``."""
+        finder = self._finder
+        with suppress(
+            DamagedData
+        ):  # The count stays an estimate, and the queue's own scan reports the damage.
+            for _ in range(reads_max):
+                start = finder.first_unscanned(0, end)
+                if (
+                    start is None
+                    or (scanned := finder.classify(await finder.read(start), start, end)) is None
+                ):
+                    return
+                self.found.update(scanned.non_tasks)
+                await asyncio.sleep(
+                    0
+                )  # Reads from the in-memory end of the log never yield to the event loop.
 
 
 def has_only_due_tasks(frame: Buffer) -> bool:
