@@ -8,6 +8,7 @@ also receives the signal, through ``signal.set_wakeup_fd``, and ends the process
 GRACE_S. The only exception is a step inside :func:`postpone_interrupts`.
 """
 
+import atexit
 import contextlib
 import os
 import signal
@@ -51,6 +52,29 @@ def stop_watching_signals() -> None:
     if signal.getsignal(signal.SIGTERM) is terminate:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+def skip_teardown_if_interrupted(exit_code: object) -> None:
+    """If a signal has ended the command, end the process as soon as its ``atexit`` functions have run.
+
+    The watchdog cannot run while Python frees its modules. On a busy machine that can take until SIGALRM
+    arrives, which would replace the exit code.
+    """
+    # A command that handles signals itself runs the user's code, whose open files the teardown flushes.
+    if signal.getsignal(signal.SIGTERM) is terminate:
+        for number in (signal.SIGINT, signal.SIGTERM):
+            if exit_code == _SIGNAL_EXIT_BASE + number:
+                atexit.register(lambda _: None, _ExitWhenFreed(_SIGNAL_EXIT_BASE + number))
+
+
+class _ExitWhenFreed:
+    """Ends the process. Python frees the arguments of ``atexit`` functions after all of those have run."""
+
+    def __init__(self, exit_code: int) -> None:
+        self._exit_code = exit_code
+
+    def __del__(self) -> None:
+        os._exit(self._exit_code)
 
 
 def terminate(number: int, frame: object) -> NoReturn:

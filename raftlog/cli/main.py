@@ -213,7 +213,11 @@ def main() -> None:
             with contextlib.suppress(OSError, ValueError, AttributeError):
                 stdout().flush()
     except KeyboardInterrupt:  # Ctrl-C arrived outside the command, during imports or at exit.
+        interrupts.skip_teardown_if_interrupted(INTERRUPTED)
         sys.exit(INTERRUPTED)
+    except SystemExit as ending:
+        interrupts.skip_teardown_if_interrupted(ending.code)
+        raise
     # Any other exception is a bug. Print one line, unless the user wants the traceback.
     except Exception as error:
         if os.environ.get("RAFTLOG_LOG_LEVEL", "").lower() == "debug":

@@ -345,6 +345,30 @@ main.main()
 """
 
 
+SLOW_TEARDOWN = """
+import atexit, os
+from raftlog.cli import interrupts
+interrupts.GRACE_S = 600
+class Slow:
+    def __del__(self, write=os.write):
+        write(2, b"the teardown has begun")
+slow = Slow()
+atexit.register(os.write, 2, b"exit functions have run")
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupted_command_ends_before_the_teardown(cluster: LocalCluster, run, number: int) -> None:
+    """The teardown may last until the alarm kills the process, and the exit code would then be wrong."""
+    topic = topic_with(run, f"teardown{number}", 1)
+    with command(cluster, "consume", topic, "--follow", script=SLOW_TEARDOWN + MAIN) as reader:
+        assert reader.stdout.readline()
+        reader.send_signal(number)
+        code, says = end(reader)
+    assert (code, says.endswith(b"exit functions have run")) == (128 + number, True), says
+
+
 @pytest.mark.slow
 def test_signals_stop_waiting_commands_which_report_what_was_lost() -> None:
     """The consumer is blocked on a full pipe, and the producer waits for acknowledgements. Without the

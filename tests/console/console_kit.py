@@ -98,8 +98,7 @@ def console_command(environment: Mapping[str, str]) -> Iterator[ConsoleProcess]:
             yield ConsoleProcess(url)
         finally:
             process.send_signal(signal.SIGINT)
-    # On a busy machine, the command's last resort may end it before Python has shut down.
-    assert process.returncode in (130, -signal.SIGALRM), f"the command exited with {process.returncode}"
+    assert process.returncode == 130, f"the command exited with {process.returncode}"
 
 
 def make_dead_letters(
