@@ -38,9 +38,9 @@ class SeriesLimiter:
             self._series[metric] = series
             self._merged_tags[metric] = merged_tags
 
-    def merges_last_tag(self, metric: Metric) -> bool:
-        """Return whether the metric's series are merged, so that its last tag makes no difference."""
-        return metric in self._merged_tags
+    def has_room_for(self, series_count: int) -> bool:
+        """Return whether a metric can have this many series without being merged."""
+        return series_count <= self._series_max
 
     def samples(self) -> list[Sample]:
         """Return a sample for each remaining series."""

@@ -7,6 +7,8 @@ import pytest
 
 import raftlog
 from raftlog.deployment.declaration import PREPARE_TIMEOUT_S
+from raftlog.deployment.describe import _total_lag
+from raftlog.deployment.status import LoopStatus
 from raftlog.telemetry import catalogue
 from tests.deployment.program_kit import broken, copy, hangs, pipeline, stage
 
@@ -329,3 +331,33 @@ def test_a_job_that_ray_gives_up_on_is_submitted_again_until_the_timeout(deploym
     deployments.ray.behaviour_override = None
     deployments.ray.live()[0].drop()
     assert deployments.outcome(1).outcome == "succeeded"
+
+
+# -- lag -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("kind", "lags", "total"),
+    [
+        ("queue", [0, 0], 0),
+        ("queue", [0, None], None),
+        ("queue", [3, None], 3),
+        ("queue", [None, None], None),
+        ("own", [0, None], 0),
+    ],
+)
+def test_a_total_lag_of_zero_does_not_hide_an_unknown_one(kind, lags, total):
+    loops = [
+        LoopStatus(
+            kind=kind,
+            group=f"group{index}",
+            topics=("in",),
+            succeeded=0,
+            failed_calls=0,
+            dead_letters=0,
+            lag=lag,
+            processor=None,
+        )
+        for index, lag in enumerate(lags)
+    ]
+    assert _total_lag(loops) == total

@@ -93,9 +93,11 @@ class GroupLag:
         reads = await self._find_consumed_topics()
         spans = await self._find_spans({read.topic for read in reads})
 
+        # Decide this before the first sample. The limiter would also merge a 0 that hides an unknown lag.
+        is_merged = not samples.has_room_for(sum(len(read.committed) for read in reads))
         consumed = {}
         async for read in self._turns.paced(reads, lambda read: _GROUP_COST + len(read.committed)):
-            _add_lag(samples, read, spans[read.topic])
+            _add_lag(samples, read, spans[read.topic], is_merged=is_merged)
             if max(read.committed) != _NO_OFFSET:
                 total = self._count_consumed_records(read)
                 consumed[read.group, read.topic] = total, read.committed
@@ -208,7 +210,9 @@ class GroupLag:
         return total
 
 
-def _add_lag(samples: SeriesLimiter, read: _ConsumedTopic, spans: dict[int, Span]) -> None:
+def _add_lag(
+    samples: SeriesLimiter, read: _ConsumedTopic, spans: dict[int, Span], *, is_merged: bool
+) -> None:
     """Add a group's lag in the partitions of one topic to ``samples``."""
     lags = {}
     if read.notes is not None:
@@ -224,7 +228,7 @@ def _add_lag(samples: SeriesLimiter, read: _ConsumedTopic, spans: dict[int, Span
                 lags[index] = offsets_between(max(committed, start), end)
 
     # If there are too many series for each partition to have its own, one sample for the topic is cheaper.
-    if lags and samples.merges_last_tag(c.GROUP_LAG):
+    if lags and is_merged:
         total = sum(lags.values())
         if total or len(lags) == len(read.committed):  # A total of 0 must not hide an unknown lag.
             samples.add(Sample(c.GROUP_LAG, (total,), (read.group, read.topic, c.AGGREGATED_TAG)))

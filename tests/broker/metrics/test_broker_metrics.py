@@ -366,6 +366,43 @@ def test_series_above_the_limit_are_aggregated() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("lag", [0, 1])
+def test_a_merged_lag_of_zero_does_not_hide_an_offline_partition(lag: int) -> None:
+    with CoordinatedWorld(5, partitions=5, replication=1) as world:
+        for partition in range(5):
+            world.written(world.dial(world.leader(partition)), batch(b"x"), partition)
+            world.commit(1 - lag, partition=partition)
+        coordinator = world.leader_at(world.group_place)
+        watched = Watched(world, coordinator, series_max=2)
+        assert watched.values(c.GROUP_LAG, refresh=True) == {(GROUP, TOPIC, "*"): 5 * lag}
+
+        leaders = [world.leader(partition) for partition in range(5)]
+        lost = next(broker for broker in leaders if broker != coordinator)
+        world.cluster.kill_broker(lost)
+        expected = {(GROUP, TOPIC, "*"): 5 - leaders.count(lost)} if lag else {}
+        assert watched.values(c.GROUP_LAG, refresh=True) == expected
+
+
+@pytest.mark.slow
+def test_a_replica_without_a_leader_gives_no_lag() -> None:
+    with CoordinatedWorld(5, partitions=5, replication=2) as world:
+        for partition in range(5):
+            world.written(world.dial(world.leader(partition)), batch(b"x"), partition)
+            world.commit(0, partition=partition)
+        coordinator = world.leader_at(world.group_place)
+        watched = Watched(world, coordinator)
+        rows = world.broker(coordinator).image.topics[TOPIC].partitions
+        holders = [{broker for _, broker in row.replicas} for row in rows]
+        remote = next(index for index in range(5) if coordinator not in holders[index])
+
+        # The other replica still responds, but cannot be elected alone.
+        world.cluster.kill_broker(world.leader(remote))
+        lags = watched.values(c.GROUP_LAG, refresh=True)
+        assert lags
+        assert (GROUP, TOPIC, str(remote)) not in lags
+
+
+@pytest.mark.slow
 def test_tasks_of_queues_are_counted() -> None:
     with World(3) as world:
         leader = world.leader()
