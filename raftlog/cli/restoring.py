@@ -170,9 +170,12 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
 
     ``is_whole`` is True if the whole topic is about to be deleted, and False if only its oldest records are.
     """
+    from raftlog.client.admin.queues import survey_queues
+
     try:
         points = log.describe_points(_LOOKUP_S)
-        is_queue = bool(points.archive and log.describe_queues(topic))
+        # Do not wait for leaders, because a topic is often deleted for having lost a partition.
+        queues, unseen_topics = survey_queues(log, topic) if points.archive else ([], [])
         pipeline = _pipeline_that_owns(log, topic) if points.archive else None
     except RaftlogError as error:
         return f"It is unknown whether the records can be restored: {error.message}"
@@ -193,7 +196,7 @@ def restorable_until(log: Log, topic: str, *, is_whole: bool) -> str:
     if not is_whole:
         command = shell_command("raftlog topics restore", topic, from_="POINT", cluster=log.name)
         return f"Restore points keep the records at most {until}; {command} lists the steps back.{longer}"
-    if is_queue:
+    if queues or unseen_topics:
         return f"The records can be restored {until}, but a task queue only with the whole cluster.{longer}"
     return (
         f"The topic can be restored {until}, with "

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -9,6 +10,7 @@ from waiting import PATIENCE_S, until
 
 from raftlog import Log
 from raftlog.cli.main import app
+from raftlog.cli.restoring import restorable_until
 from raftlog.cli.session import Session
 from raftlog.client.admin import queues
 from raftlog.errors import RequestTimeout
@@ -78,3 +80,12 @@ def test_a_program_gets_no_partial_count_of_tasks(
     monkeypatch.setattr(queues, "LEADER_TIMEOUT_S", 0)
     with pytest.raises(RequestTimeout, match=f"cannot count the tasks in topic '{topic}'"):
         cluster.log.describe_queue(topic)
+
+
+@pytest.mark.parametrize("topic", ["jobs", "single"])
+def test_the_note_before_a_deletion_does_not_wait_for_leaders(
+    cluster: LocalCluster, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    points = SimpleNamespace(archive="file:///archive", keep_ms=60_000, marks={})
+    monkeypatch.setattr(Log, "describe_points", lambda *_: points)
+    assert "a task queue only with the whole cluster" in restorable_until(cluster.log, topic, is_whole=True)
