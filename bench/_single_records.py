@@ -31,11 +31,17 @@ from kio.schema.produce.v13.request import PartitionProduceData, ProduceRequest,
 from kio.serial import entity_reader, entity_writer
 
 from raftlog import Log
-from raftlog.net import rpc_metadata, rpc_records
 from raftlog.net.connection import RpcConnection
 from raftlog.net.handshake import LocalIdentity
 from raftlog.net.network import real_runtime
 from raftlog.record.codec import encode_batch
+
+try:
+    from raftlog.net import rpc_metadata, rpc_records
+except ImportError:  # Release 1.9 has all requests in one module.
+    from raftlog.net import rpc
+
+    rpc_metadata = rpc_records = rpc
 
 CONNECTIONS: Final = 96
 PARTITIONS: Final = 12
