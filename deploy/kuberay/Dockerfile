@@ -1,6 +1,6 @@
 # Ray with raftlog. Brokers outlive the job that starts them, so raftlog is in the image and is not shipped with a job.
 #
-#     docker build -f deploy/kuberay/Dockerfile -t raftlog:2.0.0.dev0 .        # from the top of the repository
+#     docker build -f deploy/kuberay/Dockerfile -t raftlog:2.0.0 .        # from the top of the repository
 #
 # If you pass another RAY_VERSION with --build-arg, set the chart's value rayVersion to the same version.
 # BASE_IMAGE may be any image that is built on Ray's own, such as rayproject/ray:2.61.0-py314-gpu.

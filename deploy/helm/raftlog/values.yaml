@@ -2,7 +2,7 @@
 
 # The image for all Ray pods, built from deploy/kuberay/Dockerfile. Build it from the same release of raftlog as this
 # chart, and use a new tag for each build: a new image under the old tag replaces no pod.
-image: raftlog:2.0.0.dev0
+image: raftlog:2.0.0
 imagePullPolicy: IfNotPresent
 imagePullSecrets: []
 
