@@ -99,7 +99,7 @@ def orders(count: int) -> list[dict[str, Any]]:
 
 def in_avro(some: list[dict[str, Any]], registry: Registry) -> list[bytes]:
     """The orders with the id of their schema, which the registry gets."""
-    client = registry.connection()._client
+    client = registry._connection()._client
     before = b"\0" + client.register_schema("orders-value", Schema(json.dumps(AVRO), "AVRO")).to_bytes(
         4, "big"
     )

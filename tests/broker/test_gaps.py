@@ -63,6 +63,7 @@ def test_resuming_from_the_offset_of_a_lost_record_skips_no_new_records(after_lo
 def test_a_gap_is_excluded_from_record_counts(after_loss: Restorable) -> None:
     async def check() -> None:
         log = after_loss.log()
+        assert len(await read(log, "orders")) == SAVED  # The count is unknown until there is a leader.
         (partition,) = (await log.describe_topic("orders")).partitions
         assert (partition.records, partition.committed) == (SAVED, FIRST)
         assert (await log.describe_group("billing")).lag == 0

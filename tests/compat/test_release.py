@@ -31,7 +31,7 @@ def test_the_description_for_a_package_index_has_no_dead_link(repository: str | 
     text = rewrite_links(readme, repository, "v1.0.0")
     links = re.findall(r"\]\(([^)]*)\)", text)
     assert all(link.startswith("https://") for link in links)
-    assert (f"{URL}/raw/v1.0.0/docs/images/console-pipeline.webp" in links) is bool(repository)
+    assert (f"{URL}/raw/v1.0.0/docs/images/cluster.svg" in links) is bool(repository)
     assert (f"{URL}/blob/v1.0.0/docs/start/install.md" in links) is bool(repository)
     assert re.findall("(?s)```.*?```", text) == re.findall("(?s)```.*?```", readme)
 

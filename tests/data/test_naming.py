@@ -150,7 +150,7 @@ def test_a_stream_asks_the_registry_for_each_batch(log, topic) -> None:
     def add(name):
         names.append({"name": name, "type": "long"})
         schema = Schema(json.dumps({"type": "record", "name": "R", "fields": names}), "AVRO")
-        registry.connection()._client.register_schema("t-value", schema)
+        registry._connection()._client.register_schema("t-value", schema)
 
     add("id")
     typing = make_schema_resolver(registry, ["t"], None, "raise", [], is_stream=True)
