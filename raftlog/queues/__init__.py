@@ -23,9 +23,9 @@ Start reading at ``sync_queue`` or ``aio_queue``, the public handles. Both wrap 
 one event loop and owns these parts:
 
 - ``context`` opens the queue and holds its settings, and ``encoding`` builds the records for ``put``.
-- ``fetcher`` requests tasks from the leaders, ``worker`` hands them to each ``receiver``, and ``leases``
-  tracks them. A start is reported by the event loop (``start_reports``), or by the receiver's own thread
-  (``start_marks``).
+- ``fetcher`` requests tasks from the leaders, ``leased_records`` decodes them, ``worker`` hands them to each
+  ``receiver``, and ``leases`` tracks them. A start is reported by the event loop (``start_reports``), or by
+  the receiver's own thread (``start_marks``).
 - ``settling`` receives the outcomes, and ``failures`` decides between a retry and a dead letter.
   ``outcome_records`` builds results and dead letters, and ``outcomes`` sends them to the brokers.
 - ``lookup`` answers questions about single tasks, with ``results``. If the program

@@ -21,11 +21,11 @@ from raftlog.model.task_records import due_ms, priority_of
 from raftlog.net.rpc_queues import TakenTasks, TakeTasksResponse
 from raftlog.queues.context import QueueContext
 from raftlog.queues.fetcher import TaskFetcher
+from raftlog.queues.leased_records import LeasedRecords
 from raftlog.queues.leases import Leases
 from raftlog.queues.open_tasks import BACKLOG_CHECK_INTERVAL_S
 from raftlog.queues.receiver import CHUNK_MAX, TaskChunk, TaskReceiver
 from raftlog.queues.task import ACTIVE, FETCHED, STARTED, Task
-from raftlog.record.codec import decode_batch
 from raftlog.record.frame import FRAME_HEADER_BYTES, FrameKind, iter_frames
 
 log = logging.getLogger("raftlog.client")
@@ -99,6 +99,7 @@ class Worker:
         self._owner = owner
         self._loop = asyncio.get_running_loop()
 
+        self._leased_records = LeasedRecords(self._topic.name)
         self._fetched_tasks: deque[Task] = deque()
         """Fetched tasks that have not been handed to a receiver yet."""
         self._receivers: dict[ref[TaskReceiver], None] = {}
@@ -504,15 +505,11 @@ class Worker:
             term = header.term
             batch = frames[position + FRAME_HEADER_BYTES : position + header.length]
             try:
-                records = decode_batch(batch, self._topic.name, row.partition, check=False)
+                records = self._leased_records.of(row.partition, batch, leased)
             except CorruptBatch as error:
                 self._log_corrupt_batch(row.partition, error)
                 continue
 
-            # A batch may also hold tasks of other workers. Filter it unless one leased range covers all of
-            # its records.
-            if records and leased.end_of(records[0].offset) <= records[-1].offset:
-                records = [record for record in records if record.offset in leased]
             received_offsets += [record.offset for record in records]
             for record in records:
                 offset = record.offset
