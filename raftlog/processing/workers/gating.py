@@ -19,13 +19,13 @@ from raftlog.client.work.gate import GatedLoop, Progress
 from raftlog.client.work.protocol import LoopId
 from raftlog.client.work.topic_lookup import look_up_topics
 from raftlog.client.work.work import ProcessStats, Work
-from raftlog.errors import RaftlogError
+from raftlog.errors import RaftlogError, RequestTimeout
 from raftlog.model.mirror_notes import mirrored_topic
 from raftlog.processing.failures.failure_policy import FailureHistory, FailurePolicy
 from raftlog.processing.planning.reshaping import preview_pipeline
 from raftlog.processing.planning.stages import PlannedStage
 from raftlog.processing.workers.meter import Meter
-from raftlog.processing.workers.outcome import outcome
+from raftlog.processing.workers.outcome import not_ended
 
 log = logging.getLogger("raftlog.client")
 
@@ -167,17 +167,25 @@ def gated_outcome(
     *,
     expects_end: bool = False,
 ) -> ProcessStats:
-    """Return or raise like :func:`outcome`, and tell the gate that the program has seen the result.
+    """Return a worker's final counters, and tell the gate that the program has seen the result.
 
     Args:
+        run: The task or future that runs the worker.
+        timeout: How long the caller has waited, in seconds, for the error message.
         expects_end: Whether the caller will assume that the workers have reached the end of their input.
+
+    Raises:
+        RequestTimeout: the worker is still running, or was cancelled.
+        RaftlogError: the error that ended the worker.
     """
-    try:
-        stats = outcome(run, timeout)
-    except BaseException as error:
-        if gated is not None and run.done() and not run.cancelled() and error is run.exception():
-            gated.note_retrieved()
-        raise
+    if run.cancelled():
+        raise RequestTimeout("log.process was cancelled before it finished", indeterminate=False)
+    if not run.done():
+        raise not_ended(timeout)
+    if gated is not None and run.exception() is not None:
+        gated.note_retrieved()
+
+    stats = run.result()
     if gated is not None and expects_end:
         gated.exit_if_stopped()
     return stats
