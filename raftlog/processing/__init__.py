@@ -11,8 +11,8 @@ those below it in this list, and its docstring says where to start:
 - ``joins``, ``windows`` and ``aggregates`` implement ``raftlog.joins``, ``raftlog.windows`` and
   ``raftlog.agg``.
 - ``engine`` applies records and timers to keyed state, without I/O.
-- ``source_protocol`` is the interface of all sources, which share ``group_reader``, ``transaction_budget``
-  and ``trials``.
+- ``source_protocol`` is the interface of all sources, which share ``group_reader`` and
+  ``transaction_budget``.
 - ``calling`` calls the user's code, and converts its results.
 - ``failures`` decides what a failed call means, and when to retry it.
 - ``event_time`` advances the watermarks. Each window or join decides which records are late for it.

@@ -2,12 +2,12 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 from raftlog.client.work.retry_later import RetryLater
 from raftlog.client.work.runner import Raised, release_frames
-from raftlog.client.work.work import ProcessStats, Work
+from raftlog.client.work.work import Work
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.call_queue import CallQueue
 from raftlog.processing.calling.output import CallResult
@@ -56,7 +56,6 @@ class CallOutcomes:
         report: FailureReport,
         check: OutputCheck,
         queue: CallQueue,
-        stats: ProcessStats,
         abandoned_threads: Callable[[], int],
         defer: Callable[[ProcessingFailed], bool],
     ) -> None:
@@ -66,18 +65,10 @@ class CallOutcomes:
         self._report = report
         self._output_check = check
         self._queue = queue
-        self._stats = stats
         self._abandoned_threads = abandoned_threads
         self._defer = defer
 
         self._has_warned_of_threads = False
-
-    def discard(self, items: Sequence[Item[Any]]) -> None:
-        """Make no further calls for these items, and ignore the results of those that are running."""
-        for item in items:
-            item.is_discarded = True
-        self._queue.drop_discarded()
-        self._policy.forget(items, asyncio.get_running_loop().time())
 
     async def conclude_failed_batch(self, items: list[Item[Any]], raised: Raised) -> None:
         """Deal with a call that has failed for a whole batch, usually by halving the batch.

@@ -6,7 +6,7 @@ Calls run in tasks of their own, so they continue while the loop polls or commit
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import repeat, starmap
 from random import Random
@@ -25,9 +25,7 @@ from raftlog.processing.calling.call_watch import CallWatch
 from raftlog.processing.calling.caller import Caller
 from raftlog.processing.calling.healing import Healer
 from raftlog.processing.calling.output import Converter
-from raftlog.processing.calling.output_check import (
-    OutputCheck,
-)
+from raftlog.processing.calling.output_check import OutputCheck
 from raftlog.processing.calling.running_calls import RunningCalls, wait_for_calls
 from raftlog.processing.calling.sampling import Sampler
 from raftlog.processing.failures.failure_policy import FailurePolicy
@@ -119,7 +117,6 @@ class Calls:
             report=self.report,
             check=check,
             queue=self._queue,
-            stats=stats,
             abandoned_threads=self._abandoned_threads,
             defer=self._defer,
         )
@@ -206,7 +203,10 @@ class Calls:
 
     def discard(self, items: Sequence[Item[Any]]) -> None:
         """Make no further calls for these items, and ignore the results of those that are running."""
-        self.outcomes.discard(items)
+        for item in items:
+            item.is_discarded = True
+        self._queue.drop_discarded()
+        self.policy.forget(items, asyncio.get_running_loop().time())
 
     def _abandoned_threads(self) -> int:
         # The caller is one of the running calls, and has no thread any longer unless it was abandoned.
@@ -345,12 +345,6 @@ class Calls:
     def permits(self, now: float) -> int:
         """Return for how many records the function may be called now, one after another."""
         return self._config.batch_records if self.rate is None else self.rate.available(now)
-
-    def start(self, job: Callable[[CallWatch], Coroutine[Any, Any, None]]) -> None:
-        """Run a job that calls the user's function itself. It counts as a call, and its error stops the
-        loop.
-        """
-        self.running.start(job)
 
     # -- making calls ----------------------------------------------------------------------------------------
 

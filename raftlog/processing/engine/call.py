@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import msgspec
 
-from raftlog.client.work.dead_letters import TIMER_HEADER
 from raftlog.client.work.work import Output, Work
 from raftlog.errors import InvalidField, InvalidRecord
 from raftlog.model.stateful import FOREVER, NEVER
@@ -21,6 +20,7 @@ from raftlog.processing.engine.columns import ColumnParser
 from raftlog.processing.engine.function import operator_for
 from raftlog.processing.engine.operator import LATE, Effect, Operator, Scope
 from raftlog.processing.event_time.partition import RETRIED_SLOT, PartitionState, TimerRecord
+from raftlog.processing.item import with_timestamps
 from raftlog.processing.stored_state.layout import MAIN, address_of, split_address
 from raftlog.record.types import Record
 from raftlog.util.commands import UNKNOWN_CLUSTER, shell_command
@@ -85,10 +85,13 @@ class StateCall:
         output.
         """
 
-        self._has_checked_speed = False
         self._has_slots = isinstance(function, Operator)
 
         self.operator = operator_for(work, function)
+        self._tables = self.operator.tables_of(work)
+        if (warning := self.operator.slowness()) is not None:
+            log.warning("group %s: %s", work.group, warning)
+
         self.fires_runs = sink is not None
         """Whether ``Operator.fire_run`` may write results, which only ``sink_accepts`` checks."""
         has_record_shortcut = type(self.operator).consume_run is not Operator.consume_run
@@ -112,15 +115,6 @@ class StateCall:
         self.bytes_max = record_bytes_max - RECORD_OVERHEAD_BYTES
         if self._event_time is not None and self._event_time.lateness_ms is not None:
             self.time_max = now_ms + AHEAD_MS
-
-    def warn_if_slow(self) -> None:
-        """Log once why the operator is avoidably slow, if it is."""
-        if self._has_checked_speed:
-            return
-        self._has_checked_speed = True
-        warning = self.operator.slowness()
-        if warning is not None:
-            log.warning("group %s: %s", self.work.group, warning)
 
     # -- records ---------------------------------------------------------------------------------------------
 
@@ -146,7 +140,7 @@ class StateCall:
         # timestamp.
         if extract is None or record.topic in self._regrouped_topics:
             return record.timestamp_ms
-        if record.value is None and isinstance(extract, TimeField) and self._is_table(record.topic):
+        if record.value is None and isinstance(extract, TimeField) and record.topic in self._tables:
             # A tombstone has no value from which to read the time field. Use its timestamp, so that it can
             # still delete its row from the join's table.
             return record.timestamp_ms
@@ -155,7 +149,7 @@ class StateCall:
         try:
             at = index(extract(deserialized))
         except InvalidField as error:
-            if self._is_table(record.topic):
+            if record.topic in self._tables:
                 if record.timestamp_ms == 0:
                     # In a join's table, the timestamp 0 marks a row that is valid for all times, so that row
                     # needs no time field.
@@ -170,10 +164,6 @@ class StateCall:
                 hint="multiply it by 1000",
             )
         return at
-
-    def _is_table(self, topic: str) -> bool:
-        position = self.operator.table_input
-        return self.work.feeds_table or (position is not None and topic == self.work.source[position])
 
     def time_error(self, at: int, *, is_regrouped: bool) -> InvalidRecord | None:
         """Return the reason why no record can have this time, or None if the time is valid."""
@@ -227,10 +217,6 @@ class StateCall:
         effect.ran_user_code = scope.ran_user_code
         return effect
 
-    def scope(self, part: PartitionState, key: bytes | None, bytes_max: int = sys.maxsize) -> Scope:
-        """Return a key's state for one call of the operator."""
-        return Scope(part, key or b"", bytes_max, self.deserialized, self._outputs_of)
-
     def _on_timer(self, scope: Scope, timer: TimerRecord) -> Any:
         if timer.slot == RETRIED_SLOT:
             return self.operator.on_retried_window(scope, timer.value or b"")
@@ -262,13 +248,7 @@ class StateCall:
             return Effect(outputs)
 
         # An output without a timestamp inherits the event time, which its item's record may not have.
-        at = record.timestamp_ms
-        return Effect(
-            Output(output.value, output.key, output.topic, output.headers, output.partition, at)
-            if output.timestamp_ms is None
-            else output
-            for output in outputs
-        )
+        return Effect(with_timestamps(outputs, record.timestamp_ms))
 
     def checked(self, effect: Effect, _record: Record) -> list[Output]:
         """Return the effect if the log will accept its outputs."""
@@ -285,32 +265,12 @@ class StateCall:
             slot = MAIN
         return part.timer_record(at, key, slot)
 
-    def with_value(self, part: PartitionState, timer: TimerRecord) -> TimerRecord:
-        """Return a timer's record with the stored state as its value, and with a header that names the kind
-        of timer.
-
-        Both are needed if the timer fails and is dead-lettered.
-        """
-        scope = self.scope(part, timer.key)
-        if scope.get(timer.slot) is None:
-            value = None
-        else:
-            value = self.operator.failed_timer_value(scope, timer.slot)
-        return msgspec.structs.replace(
-            timer, value=value, headers=((TIMER_HEADER, self.operator.timer_kind),)
-        )
-
-    def after_failed_timer(self, part: PartitionState, timer: TimerRecord) -> dict[bytes, bytes | None]:
-        """Return the changes that dispose of a timer which has become a dead letter."""
-        scope = self.scope(part, timer.key)
+    def drop_failed_timer(self, part: PartitionState, timer: TimerRecord) -> None:
+        """Remove a timer that has become a dead letter from the partition's state."""
+        scope = Scope(part, timer.key or b"", sys.maxsize, self.deserialized, self.effect_of)
         self.operator.on_failed_timer(scope, timer.slot)
-        return scope.changes
-
-    def converted(self, part: PartitionState, key: bytes) -> dict[bytes, bytes | None]:
-        """Return the changes that spread a key's main entry, which is in format 1, over slots."""
-        scope = self.scope(part, key)
-        self.operator.convert(scope)
-        return scope.changes
+        for address, entry in scope.changes.items():
+            part.store.put(address, entry)
 
 
 def _hint_for_table_without_times() -> str:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from raftlog.client.work.work import Output, Work
@@ -19,7 +18,6 @@ from raftlog.processing.stored_state.layout import (
     BlockHeader,
     address_of,
     is_watermark,
-    timer_of,
     value_of,
 )
 from raftlog.record.fields import Field
@@ -63,7 +61,7 @@ class Scope(Effect):
     """The state of one key during one call.
 
     Reads return the state as it was before the call. Writes are collected in ``changes``, which the engine
-    applies only if the call succeeds and is not a trial. A call without outputs returns it as its effect.
+    applies only if the call succeeds. A call without outputs returns it as its effect.
     """
 
     __slots__ = ("bytes_max", "deserialized", "key", "outputs_of", "part", "value", "watermark")
@@ -94,20 +92,6 @@ class Scope(Effect):
     def get(self, slot: bytes) -> bytes | None:
         """Return the value of an entry, or None if it has none."""
         return value_of(self.part.store.entries.get(address_of(self.key, slot)))
-
-    def timer(self, slot: bytes) -> int | None:
-        """Return the timer of an entry, or None if it has none."""
-        return timer_of(self.part.store.entries.get(address_of(self.key, slot)))
-
-    def slots(
-        self, start: bytes = b"", stop: bytes | None = None, *, reverse: bool = False
-    ) -> Iterator[bytes]:
-        """Yield the key's slots from ``start`` up to but excluding ``stop``. This needs ``is_ordered``."""
-        slots = self.part.store.slots_of(self.key)
-        first = bisect_left(slots, start)
-        end = len(slots) if stop is None else bisect_left(slots, stop)
-        positions = range(first, end)
-        return map(slots.__getitem__, reversed(positions) if reverse else positions)
 
     def put(self, slot: bytes, value: bytes | None, timer: int | None = None) -> None:
         """Replace an entry's value and its timer. An entry with neither is deleted.
@@ -147,7 +131,7 @@ class Operator(ABC):
     newest_format = SLOTS_FORMAT
     """The format that the operator writes."""
     is_ordered = False
-    """Whether the operator uses :meth:`Scope.slots`."""
+    """Whether the operator uses ``Store.slots_of``."""
     output_delay_ms = 0
     """How much older than the watermark, or than its timer, an output may be. The forwarded watermark is held
     back by this much, so that the output is not late in the next stage.
@@ -158,14 +142,10 @@ class Operator(ABC):
     """Whether a record advances the watermark, and fires timers, before its own call and not after it."""
     timers_have_outputs = True
     """Whether the forwarded watermark must wait for timers."""
-    has_fixed_timers = False
-    """Whether a timer does the same at any watermark, so that one which is not yet due can be a witness."""
     timer_kind = b"function"
     """The value of the ``dead.timer`` header when one of this operator's timers is dead-lettered."""
     has_window_serde: bool | None = None
     """For a window, whether it has a serde of the user's, which changes the encoding of its entries."""
-    converts_main_entries = False
-    """Whether :meth:`convert` must be called for a key with a main entry (format 1)."""
     table_input: int | None = None
     """The index of the source that the operator keeps as a table, with one row per key, or None. Such an
     operator implements :meth:`delete_row` (see ``table_rebuild``).
@@ -196,17 +176,12 @@ class Operator(ABC):
         raise TypeError(f"{self.identity} can only be passed to log.process, and cannot be called directly")
 
     @property
-    def step_s(self) -> float:
-        """A step ends after this long, so that the results of a slow function are committed."""
-        return 1.0
-
-    @property
     def expectations(self) -> Mapping[str, str]:
         """Maps each event that should happen at least once, such as a join's match, to the warning to report
         if it never does.
 
-        The operator counts the records that could have caused an event in ``part.chances``, and removes an
-        event from ``part.unseen`` when it happens.
+        The operator counts the records that could have caused an event in ``part.event_opportunities``, and
+        removes an event from ``part.unseen_events`` when it happens.
         """
         return {}
 
@@ -214,6 +189,12 @@ class Operator(ABC):
     def run_fields(self) -> Sequence[Field] | None:
         """The fields that :meth:`consume_run` reads from ``Step.columns``, or None if it reads no columns."""
         return None
+
+    def tables_of(self, work: Work) -> Sequence[str]:
+        """Return the sources that are the table of a join, in this stage or in a later one."""
+        if work.feeds_table:
+            return work.source
+        return () if self.table_input is None else (work.source[self.table_input],)
 
     def parses_runs(self, work: Work) -> bool:
         """Return whether the records are parsed in bulk, given the arguments of ``log.process``."""
@@ -309,10 +290,6 @@ class Operator(ABC):
         """Return the outputs for a dead-lettered window that the user has retried."""
         raise InvalidRecord(f"only a window can write a retried window, but the group runs {self.identity}")
 
-    def failed_timer_value(self, scope: Scope, slot: bytes) -> bytes:
-        """Return what the dead letter of an entry's timer should hold. Changes to the scope are discarded."""
-        return self.dead_letter_value(slot, scope.get(slot) or b"")
-
     def dead_letter_value(self, slot: bytes, value: bytes) -> bytes:
         """Return the part of an entry's value that the dead letter of its timer should hold."""
         return value
@@ -321,8 +298,12 @@ class Operator(ABC):
         """Return whether a value that release 1.1 has stored, without an identity, can be this operator's."""
         return False
 
-    def convert(self, scope: Scope) -> None:  # noqa: B027  see converts_main_entries
-        """Move the key's main entry into slots. This must not run user code."""
+    def convert_key(self, part: PartitionState, key: bytes) -> bool:
+        """Move a key's state from format 1 into slots, and return whether that was necessary.
+
+        This must not run user code.
+        """
+        return False
 
     def repaired(self, entry: bytes) -> bytes:
         """Return what to load in place of a stored entry that has no timer."""

@@ -18,7 +18,7 @@ from typing import Any, Final, NoReturn, Protocol
 import msgspec
 
 from raftlog.client.work.dead_letters import JOIN_TIME_HEADER, TIMER_HEADER
-from raftlog.client.work.runner import Convert, Raised, unconverted
+from raftlog.client.work.runner import Raised, unconverted
 from raftlog.client.work.work import Output
 from raftlog.errors import InvalidRecord
 from raftlog.model.pipeline_layout import late_topic_of
@@ -33,7 +33,14 @@ from raftlog.processing.event_time.inputs import Input
 from raftlog.processing.event_time.outliers import is_outlier
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item, call_id
-from raftlog.processing.stored_state.layout import KEY_PREFIX, block_header_in, forwarded_in, is_watermark
+from raftlog.processing.stored_state.layout import (
+    KEY_PREFIX,
+    address_of,
+    block_header_in,
+    forwarded_in,
+    is_watermark,
+    value_of,
+)
 from raftlog.record.types import Record
 
 RUN_RECORDS_MIN: Final = 8
@@ -129,8 +136,6 @@ class Step:
         """What ``_remaining_capacity`` would be if only dead letters and watermarks had been added lately."""
         self._permits = 0
         """How many calls may succeed in the current run."""
-        # A key whose state is still in format 1 must be converted before its call.
-        self._converts_old_format = call.operator.converts_main_entries
         self._current_partition_items: list[Item[Record]]
         """The items of the partition that is being processed."""
         self._call_in_partition: Callable[..., Effect]
@@ -200,7 +205,6 @@ class Step:
         skipped = self._skipped
 
         part.note_clock(call.now_ms)
-        call.warn_if_slow()
         self._current_partition_items = self.items[part]
         self._call_in_partition = partial(call.call, part)
         self._part = part
@@ -309,16 +313,14 @@ class Step:
         self._remaining_capacity -= item.size
         self.successes += successes
 
-    def attempt(
-        self, function: Callable[[Record], Any], item: Item[Record], convert: Convert = unconverted
-    ) -> Any:
+    def attempt(self, function: Callable[[Record], Any], item: Item[Record]) -> Any:
         """Call user code for an item's record, and return its result or a ``Raised``. The function must not
         return None.
         """
         self.current = item
         # The call may be abandoned, and a later run may continue the step while this thread still hangs. The
         # thread must not touch the step after that.
-        result = self.watch.call(function, item.record, convert)
+        result = self.watch.call(function, item.record, unconverted)
         if result is None:
             raise _Abandoned
         return result
@@ -488,9 +490,8 @@ class Step:
 
         # Here the record sees the earlier watermark, and advances it only after its call.
         key = item.record.key or b""
-        # The key's state is still in format 1.
-        if self._converts_old_format and KEY_PREFIX + key in part.store.entries:
-            self._convert_to_new_format(part, key)
+        if KEY_PREFIX + key in part.store.entries:  # The key's state is still in format 1.
+            self._operator.convert_key(part, key)
         self._call(part, item, at)
 
         if item.is_dead:
@@ -570,7 +571,7 @@ class Step:
         Return None if the key's state had to be converted from format 1 first, which replaces the timer.
         """
         timer = self.call.timer_record(part, at, address)
-        if self._converts_old_format and self._convert_to_new_format(part, timer.key or b""):
+        if self._operator.convert_key(part, timer.key or b""):
             return None
 
         item: Item[Record] = Item(timer, kind="timer")
@@ -578,30 +579,21 @@ class Step:
 
         if item.is_dead:
             self._add_state_to_dead_letter(part, item, timer)
-            self._apply(part, self.call.after_failed_timer(part, timer))
+            self.call.drop_failed_timer(part, timer)
         return item
 
     def _add_state_to_dead_letter(self, part: PartitionState, item: Item[Record], timer: TimerRecord) -> None:
-        """Make sure that a timer's dead letter holds the key's state, which is needed to retry it.
+        """Give a timer's dead letter the stored state as its value, and a header with the kind of timer.
 
-        If the timer's call has failed, the dead letter already has that state, and begins with TIMER_HEADER.
-        If the call's output was rejected, the dead letter has neither. The state is then still in the
-        partition, because the call's changes have not been applied.
+        Both are needed to retry it. The state is still in the partition, because the call's changes have not
+        been applied.
         """
-        if not item.outputs:
-            return
-        dead_letter = item.outputs[0]
-        first_header_name, _ = dead_letter.headers[0]
-        if first_header_name == TIMER_HEADER:
-            return
-
-        timer_with_state = self.call.with_value(part, timer)
+        value = value_of(part.store.entries.get(address_of(timer.key or b"", timer.slot)))
+        if value is not None:
+            value = self._operator.dead_letter_value(timer.slot, value)
+        header = TIMER_HEADER, self._operator.timer_kind
         item.outputs = [
-            replace(
-                dead_letter,
-                value=timer_with_state.value,
-                headers=(*timer_with_state.headers, *dead_letter.headers),
-            )
+            replace(letter, value=value, headers=(header, *letter.headers)) for letter in item.outputs
         ]
 
     # -- calls -----------------------------------------------------------------------------------------------
@@ -614,9 +606,7 @@ class Step:
 
     def _fail(self, item: Item[Record], failure: Raised) -> None:
         """Make the item a dead letter if the program says so, and otherwise pause the step by raising."""
-        # A timer's dead letter needs the key's state, which only a pause adds.
-        is_timer = item.kind == "timer"
-        if self._is_skipped(item) or (not is_timer and self._failures.skip_at_once(item, failure.error)):
+        if self._is_skipped(item) or self._failures.skip_at_once(item, failure.error):
             return
         self.current = self._resumable = item
         self.pause(failure)
@@ -675,25 +665,3 @@ class Step:
 
         for address, entry in effect.changes.items():
             part.store.put(address, entry)
-
-    @staticmethod
-    def _apply(part: PartitionState, changes: dict[bytes, bytes | None]) -> None:
-        for address, entry in changes.items():
-            part.store.put(address, entry)
-
-    def _convert_to_new_format(self, part: PartitionState, key: bytes) -> bool:
-        """Convert a key's state from format 1, and return whether that was necessary."""
-        if KEY_PREFIX + key not in part.store.entries:
-            return False
-        self._apply(part, self.call.converted(part, key))
-        return True
-
-    def failed_item(self, part: PartitionState) -> Item[Record]:
-        """Return the item at which the step has paused, ready to become a dead letter."""
-        record = self.current.record
-        is_retried_dead_letter = any(
-            source.retried_count and source.waiting[0] is record for source in part.inputs
-        )
-        if type(record) is TimerRecord and not is_retried_dead_letter:
-            self.current.record = self.call.with_value(part, record)
-        return self.current

@@ -93,24 +93,24 @@ class Forwarder:
         A *promise* is the time before which a partition will have no more outputs, and whether the partition
         is idle. This stage has ``partitions`` partitions in total.
         """
-        entries = {part.index: promise for part, promise in promises.items()}
+        by_index = {part.index: promise for part, promise in promises.items()}
+        index, promise = next(iter(by_index.items()))
         summaries = {}
-        if len(entries) > 1:
+        if len(by_index) > 1:
             # To keep the message small, send one entry with the lowest values of all these partitions. The
             # entry is listed under the index of the slowest one, and its *summary* says which partitions it
             # stands for.
-            index, lowest = _lowest_of(entries)
-            summaries[index] = _summary_of(entries)
-            entries = {index: lowest}
+            index, promise = _lowest_of(by_index)
+            summaries[index] = _summary_of(by_index)
 
         return Forwarded(
             partitions,
-            watermarks={index: promise.watermark for index, promise in entries.items()},
-            idle=_idle_limits(entries),
-            ended=[index for index, promise in entries.items() if promise.has_ended],
+            watermarks={index: promise.watermark},
+            idle={} if promise.idle_limit is None else {index: promise.idle_limit},
+            ended=[index] if promise.has_ended else [],
             source="+".join(self._work.source),
             group=self._work.group,
-            checked=_check_times(entries),
+            checked={index: promise.checked_ms} if promise.checked_ms < FOREVER else {},
             idle_after_ms=max(part.idle_after_ms for part in promises),
             summaries=summaries,
             topic_id=next(iter(promises)).inputs[0].topic_id,
@@ -122,16 +122,6 @@ class Forwarder:
             part.forwarded = promise
         self._summarised = {part.index for part in promises}
         self._forward_at = now + FORWARD_S
-
-
-def _idle_limits(entries: Mapping[int, Promise]) -> dict[int, int]:
-    """Return, for each idle partition, the earliest time of an output without a new record."""
-    return {index: promise.idle_limit for index, promise in entries.items() if promise.idle_limit is not None}
-
-
-def _check_times(entries: Mapping[int, Promise]) -> dict[int, int]:
-    """Return when the inputs were last found empty, for the partitions that report such a time."""
-    return {index: promise.checked_ms for index, promise in entries.items() if promise.checked_ms < FOREVER}
 
 
 def _have_one_watermark(promises: Mapping[PartitionState, Promise]) -> bool:

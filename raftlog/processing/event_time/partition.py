@@ -190,9 +190,9 @@ class PartitionState:
         )
         return cls(index, work, operator, store=Store(is_ordered=operator.is_ordered), saved=saved)
 
-    def timer_record(self, at: int, key: bytes, slot: bytes = b"", value: bytes | None = None) -> TimerRecord:
+    def timer_record(self, at: int, key: bytes, slot: bytes = b"") -> TimerRecord:
         """Return the record that stands for a timer."""
-        return TimerRecord(self.inputs[0].place.topic, self.index, TIMER_OFFSET, at, key, value, (), slot)
+        return TimerRecord(self.inputs[0].place.topic, self.index, TIMER_OFFSET, at, key, None, (), slot)
 
     # -- time ------------------------------------------------------------------------------------------------
 

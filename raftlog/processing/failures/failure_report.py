@@ -356,18 +356,14 @@ class FailureReport:
         error.
         """
         for_s = 0.0 if self._activity_began_at is None else now - self._activity_began_at
-        skipped = self.skipped.at(now)
-        skipped_stored = self.skipped_stored.at(now)
         state_entries, state_bytes = self.state_size()
-        report = WorkerReport(
-            state=self._current_activity.state,
+        report = replace(
+            self._current_activity,
             for_s=for_s,
-            record=self._current_activity.record,
-            skipped=skipped,
-            skipped_stored=skipped_stored,
+            skipped=self.skipped.at(now),
+            skipped_stored=self.skipped_stored.at(now),
             state_entries=state_entries,
             state_bytes=state_bytes,
-            skip_argument=self._current_activity.skip_argument,
             has_scattered_keys=self._has_scattered_keys,
             doubt=self.result_warning(),
         )

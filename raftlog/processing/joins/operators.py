@@ -93,7 +93,6 @@ class JoinOperator(Operator, Join):
     is_join = True
     """Always True. It identifies a join in modules that cannot import this class."""
     newest_format = BLOCKS_FORMAT
-    has_fixed_timers = True
     timer_kind = b"join"
     writes_pairs = False
     """Whether records are joined when they arrive."""

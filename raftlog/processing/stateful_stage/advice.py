@@ -27,44 +27,38 @@ class Advice:
     def _rewind(self, to: str) -> str:
         return shell_command("raftlog groups rewind", self._work.pipeline, to=to, cluster=self._cluster)
 
-    def start_over(self, problem: str) -> StateMismatch:
-        """Build the error for state that must be rebuilt."""
+    def start_over(self, problem: str, first_advice: str | None = None) -> StateMismatch:
+        """Build the error for state that must be rebuilt, unless ``first_advice`` offers another way."""
+        rebuild = (
+            "to rebuild it from the start of the sources, stop all workers and run "
+            f"{self._rewind('earliest')}; {REPLAY_EFFECTS}"
+        )
         return StateMismatch(
             f"the state of group {self._group} cannot be used: {problem}",
-            hint=f"to rebuild it from the start of the sources, stop all workers and run "
-            f"{self._rewind('earliest')}; {REPLAY_EFFECTS}",
+            hint=rebuild if first_advice is None else f"{first_advice}; or, {rebuild}",
         )
 
     def too_many_partitions(self, found: int, expected: int) -> StateMismatch:
         """Build the error for a state topic that has more partitions than the source."""
-        error = self.start_over(
-            f"{self._state_topic!r} has {found} partitions, but the source has {expected}"
-        )
         # A rewind resizes the topic only if the group has a position, from which it learns the sources.
-        return StateMismatch(
-            error.message,
-            hint=f"if the pipeline has never run, run {self._delete_state}; or, {error.hint}",
+        return self.start_over(
+            f"{self._state_topic!r} has {found} partitions, but the source has {expected}",
+            f"if the pipeline has never run, run {self._delete_state}",
         )
 
     def deleted(self, problem: str, topic: str, *, is_state: bool) -> StateMismatch:
         """Build the error for a source or a state topic that has been deleted."""
-        error = self.start_over(problem)
         if is_state or topic in self._work.regrouped:
             undo = self._rewind_to_point
         else:
             undo = shell_command("raftlog topics restore", topic, cluster=self._cluster)
-        return StateMismatch(
-            error.message,
-            hint=f"if the cluster has an archive, {undo} brings the topic back; or, {error.hint}",
-        )
+        return self.start_over(problem, f"if the cluster has an archive, {undo} brings the topic back")
 
     def recreated(self, topic: str) -> StateMismatch:
         """Build the error for a source that has been replaced by another topic of the same name."""
-        error = self.start_over(f"topic {topic!r} was deleted and recreated since the state was written")
-        return StateMismatch(
-            error.message,
-            hint=f"if the topic was restored, run {self._rewind_to_point} with the same point; "
-            f"or, {error.hint}",
+        return self.start_over(
+            f"topic {topic!r} was deleted and recreated since the state was written",
+            f"if the topic was restored, run {self._rewind_to_point} with the same point",
         )
 
     def went_back(self, place: TopicPartition) -> StateMismatch:

@@ -28,30 +28,23 @@ class Expectations:
     def __init__(self, group: str, topic: StateTopic) -> None:
         self._group = group
         self._topic = topic
-        self._warnings_by_unseen_event = dict(topic.operator.expectations)
+        self._warnings = topic.operator.expectations
+        self._unseen_events = set(self._warnings)
+        """The expected events that have never happened in any partition, as far as this worker knows."""
         self._check_at = math.inf
         self._is_reported = False
 
     def current_warning(self) -> str | None:
         """Return the warnings about likely mistakes that the health check should show, or None."""
-        return (
-            "; ".join(self._warnings_by_unseen_event.values())
-            if self._is_reported and self._warnings_by_unseen_event
-            else None
-        )
+        warnings = [text for event, text in self._warnings.items() if event in self._unseen_events]
+        return "; ".join(warnings) if self._is_reported and warnings else None
 
     async def check(self, parts: Collection[PartitionState], now: float, *, is_at_end: bool = False) -> None:
         """Warn once if many records have passed without a join match, or without a value in an optional
         field. Call this only between batches.
         """
-        # ``_warnings_by_unseen_event`` maps each expected event that has never happened to its warning. Drop
-        # those that have happened now.
-        self._warnings_by_unseen_event = {
-            name: text
-            for name, text in self._warnings_by_unseen_event.items()
-            if all(name in part.unseen_events for part in parts)
-        }
-        if not self._warnings_by_unseen_event:
+        self._unseen_events.intersection_update(*(part.unseen_events for part in parts))
+        if not self._unseen_events:
             return
 
         # A *chance* is a record that could have caused such an event.
@@ -62,7 +55,7 @@ class Expectations:
 
         await self._drop_events_seen_by_other_workers(parts)
 
-        if self._warnings_by_unseen_event and not self._is_reported:
+        if self._unseen_events and not self._is_reported:
             self._is_reported = True
             log.warning("group %s: after %d records, %s", self._group, chances, self.current_warning())
 
@@ -80,8 +73,4 @@ class Expectations:
         """Stop expecting the events that the progress records of the other partitions mention."""
         for index in sorted(set(range(self._topic.partitions)) - {part.index for part in own_parts}):
             if (other := await self._topic.last_progress(index)) is not None:
-                self._warnings_by_unseen_event = {
-                    name: text
-                    for name, text in self._warnings_by_unseen_event.items()
-                    if name not in other.seen
-                }
+                self._unseen_events.difference_update(other.seen)

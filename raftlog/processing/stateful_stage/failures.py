@@ -13,7 +13,6 @@ from raftlog.processing.calling.calls import Calls
 from raftlog.processing.calling.output_check import FailedResult
 from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.engine.step import Step
-from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item, call_id
 from raftlog.record.types import Record
 
@@ -73,11 +72,11 @@ class StateFailures:
 
     # -- on the event loop -----------------------------------------------------------------------------------
 
-    def conclude_run(self, step: Step, part: PartitionState | None, failure: Raised | None) -> None:
+    def conclude_run(self, step: Step, failure: Raised | None) -> None:
         """Pass the outcome of a step's run to the failure policy.
 
         Args:
-            part: the partition of the failed call, or None if there is none or it has been revoked.
+            failure: how the latest call has failed, or None if it has not or its partition has been revoked.
 
         Raises:
             ProcessingFailed: the worker must stop.
@@ -86,7 +85,7 @@ class StateFailures:
         policy = self._policy
         now = asyncio.get_running_loop().time()
         previous = self._failed
-        failed = self._failed = None if part is None or failure is None else step.failed_item(part)
+        failed = self._failed = None if failure is None else step.current
         if previous is not None:
             policy.failing.pop(previous, None)
             calls.stats.retries += 1

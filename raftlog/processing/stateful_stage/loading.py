@@ -114,7 +114,7 @@ class StateLoader:
         self, committed: Mapping[PartitionView, GroupOffset]
     ) -> list[tuple[PartitionView, int]]:
         """Return the group's offsets that are above 0, in the sources that are not a join's table."""
-        streams = [view for view in committed if not self._topic.is_table(view.topic)]
+        streams = [view for view in committed if view.topic not in self._topic.tables]
         return [(view, at) for view in streams if (at := committed[view].offset) > 0]
 
     def _progress_in(self, record: Record | None, store: Store) -> Progress:
@@ -243,7 +243,7 @@ class StateLoader:
         Either is None if it does not exist.
         """
         group = self._work.group
-        if stored is None and self._topic.is_table(view.topic):
+        if stored is None and view.topic in self._topic.tables:
             return await self._start_of_table(view)
         if stored is None:
             start = await self._start_of(view) if committed is None else committed

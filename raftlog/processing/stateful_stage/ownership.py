@@ -271,7 +271,7 @@ class OwnedPartitions:
         A join would otherwise start with an incomplete table. A drain is final, so it needs all its sources.
         """
         for topic in self._state_topic.sources:
-            is_needed_whole = self._work.drains or self._state_topic.is_table(topic.name)
+            is_needed_whole = self._work.drains or topic.name in self._state_topic.tables
             if is_needed_whole and topic.name not in self._work.regrouped:
                 await self._mirrors.wait_until_copied(topic, index)
 
@@ -323,7 +323,7 @@ class OwnedPartitions:
 
     def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
         part = self._parts[missed.place.partition]
-        if self._rebuilds.is_table(part, part.input_of(missed.place.topic)):
+        if part.input_of(missed.place.topic) is part.table:
             self._consumer._core.pause([missed.place])
             self._rebuilds.begin(part, missed)
         else:

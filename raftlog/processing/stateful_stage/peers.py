@@ -10,7 +10,7 @@ the distance when old records are replayed:
 - *A partition that is far ahead waits.* All partitions are polled at the same number of records a second, so
   a sparse one would run ahead without limit. It waits only for a partition that is behind, has a backlog and
   is advancing, so nothing waits in a circle, or for a partition that is quiet, failing or without an owner.
-  Partitions are compared by their positions, which outliers do not raise (see ``event_time.replay``).
+  Partitions are compared by their positions, which outliers do not raise (see ``clock.Replay``).
 - *An input that is far ahead waits for a regrouped one.* A join reads its inputs in the order of event time,
   but an internal topic is often empty for a moment although the previous stage has a backlog. While that
   stage is far behind and advancing, its topic counts as having unread records.

@@ -45,6 +45,8 @@ from raftlog.processing.stored_state.layout import Forwarded, block_header_in, i
 from raftlog.processing.transaction_budget import BULK_SCALE, SHORT_PACE_MS, TransactionBudget
 from raftlog.record.types import Record, TopicPartition
 
+STEP_S: Final = 1.0
+"""A step ends after this long, so that the results of a slow function are committed."""
 PAUSED_STEP_S: Final = 0.25
 """A step that waits for a failed call or for the rate limit is committed once it is this old."""
 REPORT_S: Final = 1.0
@@ -184,7 +186,7 @@ class StateSource:
         if permits:
             self._call.update_limits(self._cluster.runtime.wall_ms(), self._state_topic.record_bytes_max)
             self._call.output_bytes_max = calls.check.sink_bytes_max()
-            calls.start(partial(self._run, step, permits))
+            calls.running.start(partial(self._run, step, permits))
         elif calls.rate is not None:
             loop.call_at(calls.rate.next_at, calls.changed.set)
 
@@ -313,7 +315,7 @@ class StateSource:
             step.is_cut_short = True
 
         # End a slow step early, so that what it has done is committed.
-        timer = loop.call_at(self._step_began_at + self._call.operator.step_s, cut_short)
+        timer = loop.call_at(self._step_began_at + STEP_S, cut_short)
         try:
             await wait_for_calls(watch, calls.caller.run(partial(step.run, watch, permits)))
         finally:
@@ -332,7 +334,8 @@ class StateSource:
 
         if failure is not None and isinstance(failure.error, UncheckedOutputs):
             failure = await self._check_after_lookup(step, failure.error)
-        self._failures.conclude_run(step, None if failure is None else self._part_of_pause(step), failure)
+        is_revoked = failure is not None and self._part_of_pause(step) is None
+        self._failures.conclude_run(step, None if is_revoked else failure)
 
     def _part_of_pause(self, step: Step) -> PartitionState | None:
         """Return the partition of the call at which a step has paused, or None if it has been revoked."""

@@ -73,10 +73,6 @@ class TableRebuilds:
         self._running: dict[PartitionState, _Rebuild] = {}
         self._applied: dict[PartitionState, _Applied] = {}
 
-    def is_table(self, part: PartitionState, source: Input) -> bool:
-        """Return whether the operator keeps this input as a table."""
-        return self._operator.table_input is not None and source is part.inputs[self._operator.table_input]
-
     def begin(self, part: PartitionState, missed: MissedTombstones) -> None:
         """Start rebuilding a join's table that has missed tombstones, by reading which keys its topic still
         has.
@@ -90,7 +86,7 @@ class TableRebuilds:
 
     def holds_back(self, part: PartitionState, source: Input) -> bool:
         """Return whether reading this input must pause until its join table has been rebuilt."""
-        return part in self._running and self._running[part].is_at_gap and self.is_table(part, source)
+        return part in self._running and self._running[part].is_at_gap and source is part.table
 
     def apply_finished(self) -> None:
         """Delete the stale rows of each join table whose scan of its topic has finished. Call this only

@@ -45,6 +45,7 @@ class StateTopic:
         self._cluster = cluster
         self._work = work
         self.operator: Final = operator
+        self.tables: Final = operator.tables_of(work)
         self.migration: Final = StateMigration(work, operator, self.advice, lambda: self.sources)
         self.view: TopicView
 
@@ -228,11 +229,6 @@ class StateTopic:
     def _check_partitions(self, progress: Progress) -> None:
         if progress.partitions != self.partitions and self._work.config.state is not None:
             raise self.advice.repartitioned(self._partition_counts, progress.partitions)
-
-    def is_table(self, topic: str) -> bool:
-        """Return whether a source is the table of a join, in this stage or in a later one."""
-        index = self.operator.table_input
-        return self._work.feeds_table or (index is not None and topic == self._work.source[index])
 
 
 def _bytes_max(topic: TopicView) -> int:

@@ -192,7 +192,7 @@ class InputProgress(msgspec.Struct):
     load_until: int = 0
     """While a join's table is being loaded, the end offset that it had when loading began. Otherwise 0."""
     position: int | msgspec.UnsetType = msgspec.UNSET
-    """The event time that a replay has reached (see ``event_time.replay``)."""
+    """The event time that a replay has reached (see ``event_time.clock.Replay``)."""
 
 
 class Owner(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """The entries and timers of one partition, with an undo log."""
 
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection, Iterable, Iterator, KeysView, Sequence
+from collections.abc import Callable, Collection, Iterable, KeysView, Sequence
 from heapq import heappop, heappush
 from itertools import compress, repeat
 from typing import Any, Final, TypeAlias, TypeVar
@@ -21,9 +21,6 @@ _BULK_SHARE: Final = 8
 """The threshold for changing a heap in bulk. If an operation affects at least ``1 / _BULK_SHARE`` of the
 heap's elements, rebuilding the heap is faster than pushing or popping them one by one.
 """
-
-
-# A priority queue for the timers of one partition.
 
 
 class TimerQueue:
@@ -101,22 +98,9 @@ class TimerQueue:
         self.count -= len(taken)
         return taken
 
-    def __iter__(self) -> Iterator[tuple[int, bytes]]:
-        return ((at, address) for at in _in_order(self.times) for address in _in_order(self._heap_at(at)))
-
     def _heap_at(self, at: int) -> list[bytes]:
         addresses = self._addresses.get(at, [])
         return addresses if isinstance(addresses, list) else [addresses]
-
-
-def _in_order[T: (int, bytes)](heap: list[T]) -> Iterator[T]:
-    """Yield a heap's elements lazily in sorted order, without modifying or copying the heap."""
-    frontier = [(heap[0], 0)] if heap else []
-    while frontier:
-        element, position = heappop(frontier)
-        yield element
-        for child in range(2 * position + 1, min(2 * position + 3, len(heap))):
-            heappush(frontier, (heap[child], child))
 
 
 def _growth(address: bytes, old: bytes | None, new: bytes | None) -> int:
@@ -299,11 +283,3 @@ class Store:
                 return at, address
             self._timers.pop()
         return None
-
-    def timers(self, before: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the time and address of all timers that are earlier than ``before``, in order."""
-        for at, address in self._timers:
-            if at >= before:
-                return
-            if timer_of(self.entries.get(address)) == at:
-                yield at, address

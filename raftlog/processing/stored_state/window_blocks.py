@@ -145,10 +145,8 @@ class BlockCodec:
         items: list[Any] = values.decode(data) if self.is_default else msgspec.msgpack.decode(data)
         return items
 
-    def encode(self, slot: bytes, rows: Rows) -> bytes:
+    def encode(self, rows: Rows) -> bytes:
         """Encode a block."""
-        if not slot:
-            return self.encode_list(rows)
         return _header_of(map(_bounds_of_row, rows)) + self.encode_list([row[2] for row in rows])
 
     def decode(self, slot: bytes, data: bytes | None) -> Rows:

@@ -2,12 +2,12 @@
 
 If a window's aggregate is stored as plain JSON, its bytes are copied into the output as they are.
 
-Timers are grouped by their time (``timers``), so the same tumbling window of many keys closes in one step.
+Timers are grouped by their time (``store.TimerQueue``), so the same tumbling window of many keys closes in
+one step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
 from raftlog.client.work.dead_letters import TIMER_OFFSET
@@ -18,7 +18,6 @@ from raftlog.processing.engine.step import Step
 from raftlog.processing.event_time.partition import PartitionState, TimerRecord
 from raftlog.processing.item import Item, OutputRun
 from raftlog.processing.stored_state.layout import MAIN, SLOT_PREFIX, split_address, timer_of
-from raftlog.processing.stored_state.store import EarlyResult
 from raftlog.processing.stored_state.window_blocks import json_of_all, split_json
 from raftlog.record.types import Record
 
@@ -136,37 +135,25 @@ def close_each(window: WindowOperator, step: Step, part: PartitionState) -> bool
     return has_closed
 
 
-def keep_early_results(
-    window: WindowOperator, step: Step, part: PartitionState, entries: Iterable[tuple[bytes, bytes]]
+def keep_early_result(
+    window: WindowOperator, step: Step, part: PartitionState, key: bytes, entry: bytes
 ) -> bool:
-    """Keep the early results of tumbling windows for the commit, given their addresses and new entries.
+    """Keep the early result of a key's tumbling window for the commit, given its new entry.
 
-    If one of the results cannot be written, keep none and return False.
+    Return False instead if the result cannot be written.
     """
-
-    def compute(_record: Record) -> list[tuple[bytes, EarlyResult]]:
-        results: list[tuple[bytes, EarlyResult]] = []
-        for address, entry in entries:
-            key = address[_KEY_IN_ADDRESS]
-            # An early result is what the window would emit if it closed now. ``_close`` changes no state.
-            closed = _close(window, key, entry)
-            if not closed:
-                return []
-            final_value, new_key, _ = closed
-            value = final_value.removesuffix(b"true}") + b"false}"  # This changes the field "final".
-            if not step.call.sink_accepts(value, new_key):
-                return []
-            results.append((key, (value, new_key, timer_of(entry) or 0, ())))
-        return results
-
+    # An early result is what the window would emit if it closed now. ``_close`` changes no state.
     # ``attempt`` runs user code under the time limit, and needs an item to blame. The next waiting record
     # stands in.
-    results = step.attempt(compute, Item(part.inputs[0].waiting[0]))
-    has_failed = type(results) is Raised
-    if has_failed or not results:
+    closed = step.attempt(lambda _: _close(window, key, entry), Item(part.inputs[0].waiting[0]))
+    if isinstance(closed, Raised) or not closed:
         return False
-    for key, result in results:
-        keep_latest(part, key, result)
+
+    final_value, new_key, _ = closed
+    value = final_value.removesuffix(b"true}") + b"false}"  # This changes the field "final".
+    if not step.call.sink_accepts(value, new_key):
+        return False
+    keep_latest(part, key, (value, new_key, timer_of(entry) or 0, ()))
     return True
 
 

@@ -17,7 +17,7 @@ from raftlog.processing.event_time.partition import PartitionState
 from raftlog.processing.item import Item
 from raftlog.processing.stored_state import values
 from raftlog.processing.stored_state.layout import KEY_PREFIX, SLOT_PREFIX, is_watermark
-from raftlog.processing.windows.closing import keep_early_results
+from raftlog.processing.windows.closing import keep_early_result
 from raftlog.record.types import Record
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def update_each(window: FixedWindows, step: Step, part: PartitionState) -> bool:
         if type(entry) is not bytes:
             step.pause(entry)
 
-        if has_batched_early_results and not keep_early_results(window, step, part, [(address, entry)]):
+        if has_batched_early_results and not keep_early_result(window, step, part, record.key or b"", entry):
             break
         store.update(address, entry)
         part.note_time(source, at)

@@ -27,7 +27,8 @@ def test_timers_leave_in_order_however_they_are_added_and_removed(seed):
             assert queue.pop_many(count) == due
             del expected[: len(due)]
         expected.sort()
-        assert (list(queue), queue.count) == (expected, len(expected))
+        assert queue.count == len(expected)
+    assert [(queue.times[0], queue.pop()) for _ in expected] == expected
 
 
 def test_a_tuple_in_the_state_equals_the_one_that_was_stored():
