@@ -10,7 +10,7 @@ from typing import Final
 from raftlog.client.work.runner import Raised
 from raftlog.errors import ProcessingFailed
 from raftlog.processing.calling.calls import Calls
-from raftlog.processing.calling.output_check import FailedResult
+from raftlog.processing.calling.output_check import FailedResult, InvalidReturnValue, UncheckedOutputs
 from raftlog.processing.engine.skipped_calls import SkippedCalls
 from raftlog.processing.engine.step import Step
 from raftlog.processing.item import Item, call_id
@@ -57,7 +57,8 @@ class StateFailures:
         Pausing the step for that would cost as much as processing 1,000 records.
         """
         cause = error.error if isinstance(error, FailedResult) else error
-        if not self._policy.rule.names(cause):
+        # Neither of these two is the record's fault, although a base class in ``dead_letter_on`` may match.
+        if isinstance(cause, UncheckedOutputs | InvalidReturnValue) or not self._policy.rule.names(cause):
             return False
         self._calls.report.make_dead_letter(item, cause, attempts=1)
         return True

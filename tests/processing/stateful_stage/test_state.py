@@ -183,6 +183,23 @@ def test_windows_late_records_and_invalid_times(world: StateWorld, batch_records
         world.process(COUNT, event_time=time)
 
 
+def test_dead_letter_on_does_not_cover_the_lookup_of_an_outputs_topic(world: StateWorld) -> None:
+    world.ask(lambda log: log.create_topic("other", 1))
+    world.add("ab")
+
+    def route(record: Record, state: KeyState) -> Output:
+        return Output(count(record, state), topic="other")
+
+    stats = world.process(route, state=State(), dead_letter_on=Exception)
+    assert (stats.dead_letters, world.values("other")) == (0, ["a1", "b1"])
+
+
+def test_dead_letter_on_does_not_cover_an_invalid_return_value(world: StateWorld) -> None:
+    world.add("a")
+    with pytest.raises(InvalidRecord, match="the function returned a value of type int"):
+        world.process(lambda _record, _state: 5, state=State(), dead_letter_on=TypeError)
+
+
 def apply(window: windows.Window, times: list[int]) -> list[tuple[Any, ...]]:
     """Pass records with these times through a window, storing its state after each, and then close it."""
     data, settings = None, window.state
