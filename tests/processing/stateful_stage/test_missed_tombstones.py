@@ -9,7 +9,7 @@ import pytest
 import raftlog
 from raftlog.config import ConsumerConfig
 from raftlog.errors import OffsetOutOfRange, RequestTimeout, TransactionAborted
-from raftlog.processing.stateful_stage import progress_records, table_rebuild
+from raftlog.processing.stateful_stage import loading, progress_records, table_rebuild
 from raftlog.processing.stateful_stage.commit import Commit
 from raftlog.storage.config import StorageConfig
 from tests.client.tombstone_kit import CONFIG, TOPIC, TombstoneWorld, warnings_in
@@ -243,7 +243,7 @@ def test_a_worker_that_compaction_overtakes_loads_its_state_again(monkeypatch, c
     for key, value in (b"gone", b"old"), (b"a", large), (b"b", large), (b"c", large), (b"gone", None):
         run(key, value)
     read_batches, resumed = progress_records.read_batches, asyncio.Event()
-    monkeypatch.setattr(progress_records, "read_batches", stall)
+    monkeypatch.setattr(loading, "read_batches", stall)
     monkeypatch.setattr(
         progress_records,
         "ConsumerConfig",
