@@ -1,9 +1,9 @@
 """Computes the lag of the consumer groups that a broker coordinates.
 
 The committed offsets are in the coordinator's state. A partition's end offset is known locally if this broker
-has a replica of it. The other end offsets are requested from the brokers that have them, with one request per
-broker. No leadership is confirmed with a quorum and no quiesced Raft group is woken, so the values may be
-slightly stale.
+leads it. The other end offsets are requested from their leaders, with one request per broker, because a
+follower cannot tell how far behind it is. No leadership is confirmed with a quorum and no quiesced Raft group
+is woken, so the values may be slightly stale.
 
 If a group has no committed offset for a partition, all its records count as lag, because a consumer would
 start at the beginning.
@@ -161,13 +161,9 @@ class GroupLag:
         return spans
 
     def _local_span(self, topic: Topic, index: int) -> Span | None:
-        """Return the offsets of a partition that has a local replica with a known leader, or else None."""
+        """Return the offsets of a partition that this broker leads, or else None."""
         replica = self._replicas.by_partition.get((topic.topic_id, index))
-        if (
-            isinstance(replica, PartitionReplica)
-            and replica.fault is None
-            and replica.leader_broker is not None
-        ):
+        if isinstance(replica, PartitionReplica) and replica.fault is None and replica.is_serving:
             return replica.first_offset, replica.committed_offset
         return None
 
