@@ -265,18 +265,15 @@ class TaskLookup:
         """Count the unfinished tasks by querying the leaders of all partitions.
 
         Raises:
-            Busy, ConnectionLost: a leader changed during the count.
+            Busy: a leader changed during the count.
+            RequestTimeout: a partition has no leader.
         """
         await self._check_group()
         request = DescribeQueuesRequest([view.topic_id], [self.context.config.group])
-        leaders = await asyncio.gather(
-            *(self._cluster.seek_leader(partition) for partition in view.partitions)
-        )
+        # One request covers all partitions of a leader. A partition whose leader is unknown gets its own.
+        by_leader = {self._cluster.route(partition) or partition: partition for partition in view.partitions}
         responses = await asyncio.gather(
-            *(
-                self._cluster.call(leader, request, timeout=CALL_TIMEOUT_S)
-                for leader in dict.fromkeys(leaders)
-            )
+            *(self._cluster.call_leader(each, request, timeout=CALL_TIMEOUT_S) for each in by_leader.values())
         )
 
         rows = {row.partition: row for response, _ in responses for row in response.queues}

@@ -279,7 +279,8 @@ STATE_BYTES = Metric(
 QUEUE_TASKS = Metric(
     "raftlog_queue_tasks",
     Kind.GAUGE,
-    "Tasks that are not finished, by state: waiting, running or delayed.",
+    "Tasks that are not finished, by state: waiting, running or delayed. Markers and delayed tasks count as "
+    "waiting until the leader has read them, which takes up to three samples, or longer in a long backlog.",
     ("topic", "group", "state"),
 )
 MIXED_PARTITIONERS = Metric(

@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 from waiting import PATIENCE_S, until
 
+from raftlog.errors import RequestTimeout
 from raftlog.queues import receiver
 from raftlog.testing import LocalCluster
 from tests.queues.queue_world import TOPIC, QueueWorld
@@ -49,6 +50,7 @@ def test_a_task_that_is_fetched_but_not_started_is_waiting(
         try:
             assert has_started.wait(PATIENCE_S)
             until("the quick tasks have finished", lambda: log.describe_queue(TOPIC).size == 6)
+            until("the worker has reported the start", lambda: log.describe_queue(TOPIC).running)
             described = cluster.log.describe_queue(TOPIC)
             assert (described.running, described.waiting) == (1, 5)
             assert [queue.status(task_id) for task_id in ids] == ["running"] + ["waiting"] * 5
@@ -86,3 +88,38 @@ def test_a_new_leader_does_not_count_a_marker_as_a_task(world: QueueWorld, unfin
     world.loop.run_for(5)
     world.cluster.kill_broker(world.leader())
     assert world.use(lambda log: log.describe_queue(TOPIC)).size == unfinished
+
+
+def test_a_new_leader_does_not_count_delayed_tasks_as_waiting(world: QueueWorld) -> None:
+    async def postpone(log) -> None:
+        async with log.queue(TOPIC) as queue:
+            (task,) = await queue.take(timeout=10)
+            task.retry(3600)
+
+    async def states(log) -> tuple:
+        described = await log.describe_queue(TOPIC)
+        async with log.queue(TOPIC) as queue:
+            return described.waiting, described.delayed, [await queue.status(each) for each in ids]
+
+    ids = world.put(b"retried")
+    world.use(postpone)
+    ids += world.put(b"late", delay=3600) + world.put(b"due meanwhile", delay=1) + world.put(b"due")
+    world.loop.run_for(5)
+    world.cluster.kill_broker(world.leader())
+    for _ in ("while the tasks are withheld", "afterwards"):
+        assert world.use(states) == (2, 2, ["delayed", "delayed", "waiting", "waiting"])
+        world.loop.run_for(5)
+
+
+def test_the_size_of_a_queue_with_an_offline_partition_is_an_error() -> None:
+    async def size(log) -> None:
+        async with log.queue(TOPIC, group="workers") as queue:
+            await queue.put(b"task")
+            assert await queue.size() == 1
+            world.cluster.kill_broker(lost)
+            with pytest.raises(RequestTimeout, match="leader"):
+                await queue.size()
+
+    with QueueWorld(3, partitions=3, replication=1) as world:
+        lost = world.leader(1)
+        world.use(size)

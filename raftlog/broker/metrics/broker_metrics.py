@@ -8,6 +8,7 @@ computed less often, by a refresh that takes turns with the broker's other work 
 import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from raftlog.broker.archiving.volumes.archive_upkeep import missing_objects
@@ -43,6 +44,8 @@ _DISK_TIMEOUT_S: Final = 1.0
 _WEEK_S: Final = 7 * 86_400.0
 _GROUP_COST: Final = 20
 """The cost of a group's samples, in the unit of ``util/turns.py``. Each of its offsets adds one."""
+_QUEUE_COST: Final = 20
+"""The cost of checking that a queue has no unscanned offsets in one partition."""
 _ROLES: Final = ("broker", "client", "controller")
 _TASK_STATES: Final = ("waiting", "running", "delayed")
 
@@ -79,7 +82,8 @@ class BrokerSampler:
         return self._broker.group_status.reports.find(group, asyncio.get_running_loop().time()) is not None
 
     async def refresh(self) -> None:
-        """Update the values that need I/O: the lag and status of groups, dead letters and free disk space."""
+        """Update the values that need I/O: those of queues, groups and dead letters, and free disk space."""
+        await self._scan_queues()
         groups = SeriesLimiter(self._series_max)
         await asyncio.gather(
             self._group_lag.refresh(groups), self._describe_groups(groups), self._count_dead_letters()
@@ -287,6 +291,19 @@ class BrokerSampler:
             yield Sample(c.SKIPPED_RECORDS, (count,), (group,))
 
     # -- queues of tasks -------------------------------------------------------------------------------------
+
+    async def _scan_queues(self) -> None:
+        """Scan what no worker has asked for yet. Until then, markers and delayed tasks count as waiting."""
+        led = [
+            (replica, group)
+            for replica in self._broker.replicas
+            if isinstance(replica, PartitionReplica) and replica.is_serving
+            for group in replica.machine.queues.by_group
+        ]
+        async for replica, group in self._turns.paced(led, _QUEUE_COST):
+            with suppress(RaftlogError):  # The leadership has ended, or the log cannot be read now.
+                if replica.is_serving and (deliveries := self._broker.queues.deliveries(replica, group)):
+                    await deliveries.scan_for_count()
 
     async def _count_dead_letters(self) -> None:
         broker = self._broker

@@ -191,34 +191,39 @@ class TaskFinder:
         )
 
 
-class NonTaskFinder:
-    """Finds the offsets that hold no task, among those that a new leader withholds from workers.
+class WithheldOffsets:
+    """Finds out what is at the offsets that a new leader withholds from workers, in order to describe them.
 
     The queue's own scan must not touch these offsets yet, because it would deliver their tasks. Without this
-    scan, a transaction marker would count as a waiting task after each change of leader.
+    scan, markers and delayed tasks would count as waiting tasks after each change of leader.
+
+    Attributes:
+        tasks, non_tasks: the scanned offsets, as in :class:`ScanResult`.
+        due_ms: the wall-clock due time of each task that was added with a delay, by offset.
     """
 
     def __init__(self, replica: RecordReplica, queue: QueueState, group: str) -> None:
         self._finder = TaskFinder(replica, queue, group)
-        self.found = Runs()
+        self.tasks = Runs()
+        self.non_tasks = Runs()
+        self.due_ms: dict[int, int] = {}
 
     async def scan(self, end: int, reads_max: int) -> None:
         """Continue the scan up to the offset ``end``."""
         finder = self._finder
-        with suppress(
-            DamagedData
-        ):  # The count stays an estimate, and the queue's own scan reports the damage.
+        # After damage, the count stays an estimate. The queue's own scan reports the damage.
+        with suppress(DamagedData):
             for _ in range(reads_max):
                 start = finder.first_unscanned(0, end)
-                if (
-                    start is None
-                    or (scanned := finder.classify(await finder.read(start), start, end)) is None
-                ):
+                scanned = None if start is None else finder.classify(await finder.read(start), start, end)
+                if scanned is None:
                     return
-                self.found.update(scanned.non_tasks)
-                await asyncio.sleep(
-                    0
-                )  # Reads from the in-memory end of the log never yield to the event loop.
+                self.tasks.update(scanned.tasks)
+                self.non_tasks.update(scanned.non_tasks)
+                for time_ms, offsets in scanned.tasks_by_due_ms.items():
+                    self.due_ms.update(dict.fromkeys(offsets, time_ms))
+                # Reads from the in-memory end of the log never yield to the event loop.
+                await asyncio.sleep(0)
 
 
 def has_only_due_tasks(frame: Buffer) -> bool:

@@ -403,6 +403,40 @@ def test_a_replica_without_a_leader_gives_no_lag() -> None:
 
 
 @pytest.mark.slow
+def test_the_lag_is_not_taken_from_a_follower_that_is_behind() -> None:
+    with CoordinatedWorld(partitions=3) as world:
+        coordinator = world.leader_at(world.group_place)
+        partition = next(each for each in range(3) if world.leader(each) != coordinator)
+        world.commit(0, partition=partition)
+        leader = world.dial(world.leader(partition))
+        follower = world.replica(coordinator, partition)
+
+        stall(world, coordinator, 30)
+        for _ in range(40):
+            world.written(leader, batch(b"x" * 500_000), partition)
+        lags = Watched(world, coordinator).values(c.GROUP_LAG, refresh=True)
+        assert follower.committed_offset < 40
+        assert lags[GROUP, TOPIC, str(partition)] == 40
+
+
+def test_a_queue_without_workers_counts_neither_markers_nor_delayed_tasks_as_waiting() -> None:
+    async def put_in_transaction(log) -> None:
+        async with log.producer(transactional_id="t") as producer, producer.transaction() as txn:
+            await txn.send(TOPIC, b"due")
+
+    with QueueWorld(1) as world:
+        world.put(b"late", delay=3600)
+        world.use(put_in_transaction)
+        world.loop.run_for(1)
+        tasks = Watched(world, 0).values(c.QUEUE_TASKS, refresh=True)
+        assert {state: count for (*_, state), count in tasks.items()} == {
+            "waiting": 1,
+            "running": 0,
+            "delayed": 1,
+        }
+
+
+@pytest.mark.slow
 def test_tasks_of_queues_are_counted() -> None:
     with World(3) as world:
         leader = world.leader()
