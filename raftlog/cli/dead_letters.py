@@ -192,7 +192,7 @@ def remove(
         admin = partial(log._dead_letter_admin, topic, source, group)
         if yes or not every:
             outcomes = log._call(admin().finish(chosen, retry=False, within=within))
-        elif log.dead_letters(topic, source=source, limit=1, group=group):
+        elif within or log.dead_letters(topic, source=source, limit=1, group=group):
             outcomes = confirm_and_apply(
                 log,
                 lambda: preview_letters(admin(), None, retry=False, within=within),

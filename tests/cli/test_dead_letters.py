@@ -1,6 +1,7 @@
 """Tests ``raftlog dead-letters`` against three real brokers."""
 
 import json
+import re
 
 import pytest
 
@@ -61,3 +62,46 @@ def test_a_join_that_cannot_take_its_record_says_why_and_a_rewind_joins_it(run, 
     ok(run("groups", "rewind", "dealer", "--to", "earliest", "--yes"))
     process(lambda bid, ask: b"deal")
     assert ok(run("consume", "deals")) == "deal\n"
+
+
+@pytest.fixture(scope="module")
+def letters(cluster) -> str:
+    """Return a topic that has one dead letter, in the only partition of its dead-letter topic."""
+    cluster.log.create_topic("mails")
+    cluster.log.create_topic("mails.dead", partitions=1)
+    with cluster.log.producer() as producer:
+        producer.send("mails.dead", b"letter")
+    return "mails"
+
+
+@pytest.mark.parametrize(
+    ("command", "says"),
+    [
+        ("retry mails --all --before 1:3", "has no partition 1"),
+        ("retry mails --all --before 0:3 --before 1:3", "has no partition 1"),
+        ("remove mails --all --yes --before 1:3", "has no partition 1"),
+        ("remove mails --all --before 1:3", "has no partition 1"),
+        ("remove mails --all --group other --before 1:3", "has no partition 1"),
+        ("list mails --after 1:3", "has no partition 1"),
+        ("remove mails --all --yes --before 0:0 --before 0:1", "at most one"),
+    ],
+)
+def test_a_bound_that_makes_no_sense_is_rejected(run, cluster, letters, command, says) -> None:
+    result = run("dead-letters", *command.split(), input="y\n")
+    assert result.exit_code == 1
+    assert says in " ".join(result.output.split())
+    assert len(cluster.log.dead_letters(letters)) == 1
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "groups reset readers mails --create --to 7=0",
+        "groups reset readers mails --create --to 0 --partition 7",
+        "topics delete-records mails --yes --before 0 --partition 7",
+    ],
+)
+def test_the_other_commands_reject_an_unknown_partition_too(run, letters, command) -> None:
+    result = run(*command.split())
+    assert result.exit_code == 1
+    assert re.search(r"has no partition 7|\[7\] is not a partition", result.output)
