@@ -114,8 +114,8 @@ def consume(
             "--search",
             "-s",
             metavar="TEXT",
-            help="Only records whose key or value contains this text. Lower-case text also matches upper "
-            "case. Bytes are written as for --key.",
+            help="Only records whose key, value or headers contain this text. Lower-case text also matches "
+            "upper case. Bytes are written as for --key.",
         ),
     ] = None,
     format_: Annotated[

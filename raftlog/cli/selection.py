@@ -73,7 +73,7 @@ class Selection:
     Args:
         places: The partitions to read, with at most one offset range each. An empty list selects all
             partitions.
-        wanted: The filter on keys and values.
+        wanted: The filter on keys, values and headers.
 
     Raises:
         ConfigError: A partition is listed with several different ranges.
@@ -129,4 +129,6 @@ class Selection:
                 return False
             if place.last is not None and record.offset > place.last:
                 return False
-        return not self._record_filter or self._record_filter.matches(record.key, record.value)
+        return not self._record_filter or self._record_filter.matches(
+            record.key, record.value, record.headers
+        )

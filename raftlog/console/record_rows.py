@@ -276,7 +276,7 @@ def _matching_entries(
     return [
         _Entry(record.offset, header, len(plain), kind, record)
         for record in decode_batch(plain, "", 0, check=False)
-        if not record_filter or record_filter.matches(record.key, record.value)
+        if not record_filter or record_filter.matches(record.key, record.value, record.headers)
     ]
 
 

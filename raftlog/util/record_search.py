@@ -1,10 +1,11 @@
-"""Finds records by their key, or by text or bytes in their keys and values.
+"""Finds records by their key, or by text or bytes in their keys, values and headers.
 
 ``raftlog consume`` and the console accept the same patterns, so a search in one can be repeated in the other.
 :meth:`Filter.may_match` checks a whole batch at once, so most batches need not be decoded.
 """
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from raftlog.errors import ConfigError
@@ -111,7 +112,8 @@ class Filter:
 
     Args:
         key: if given, select only records with exactly this key.
-        pattern: if given, select only records whose key or value contains this pattern.
+        pattern: if given, select only records with this pattern in the key, the value, or a header's name or
+            value.
     """
 
     __slots__ = ("_key", "pattern")
@@ -132,14 +134,21 @@ class Filter:
             return False
         return self.pattern is None or self.pattern.is_in(records)
 
-    def matches(self, key: bytes | None, value: bytes | None) -> bool:
-        """Return whether a record with this key and value matches."""
+    def matches(
+        self, key: bytes | None, value: bytes | None, headers: Iterable[tuple[str, bytes | None]] = ()
+    ) -> bool:
+        """Return whether a record with this key, value and headers matches."""
         if self._key is not None and key != self._key:
             return False
         pattern = self.pattern
         if pattern is None:
             return True
-        return (value is not None and pattern.is_in(value)) or (key is not None and pattern.is_in(key))
+        if (value is not None and pattern.is_in(value)) or (key is not None and pattern.is_in(key)):
+            return True
+        for name, data in headers:
+            if pattern.is_in(_encode_text(name)) or (data is not None and pattern.is_in(data)):
+                return True
+        return False
 
 
 def _encode_text(text: str) -> bytes:

@@ -167,7 +167,8 @@ def test_a_match_deep_in_a_value_is_returned_as_an_excerpt(cluster: LocalCluster
 def test_search_finds_keys_text_and_times(browser: Browser, topic: str) -> None:
     assert [row["offset"] for row in rows(browser, topic=topic, search="ALERT(".lower())] == [0]
     assert [row["offset"] for row in rows(browser, topic=topic, key="hex:7a65726f73")] == [2]
-    assert [row["offset"] for row in rows(browser, topic=topic, search="hex:ff")] == []
+    assert [row["offset"] for row in rows(browser, topic=topic, search="hex:fe")] == []
+    assert len(rows(browser, topic=topic, search="hex:ff")) == len(VALUES), "each has that byte in a header"
     moment = rows(browser, topic=topic)[0]["timestamp_ms"]
     assert len(rows(browser, topic=topic, **{"from": f"@{moment + 1}"})) == 0
     assert rows(browser, topic=topic, **{"from": f"@{moment}"})[-1]["offset"] == 5

@@ -70,6 +70,13 @@ def test_the_key_has_to_be_the_whole_key_and_the_text_may_be_in_the_key_or_the_v
     assert Filter(None, Pattern("k")).matches(b"K1", None)
 
 
+def test_the_text_may_be_in_the_name_or_the_value_of_a_header() -> None:
+    headers = [("none", None), ("Trace", b"AB12")]
+    assert Filter(None, Pattern("trace")).matches(None, None, headers)
+    assert Filter(None, Pattern("ab12")).matches(None, None, headers)
+    assert not Filter(None, Pattern("ab13")).matches(None, None, headers)
+
+
 def test_a_batch_is_prefiltered_as_a_whole() -> None:
     batch = encode_batch([b"open", b"PAID"], [b"k1", b"k2"], 0)
     assert Filter(None, Pattern("paid")).may_match(batch)

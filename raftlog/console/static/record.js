@@ -102,7 +102,7 @@ async function fill(page, row, detail) {
     shown.windows && part({ marked: page.marked }, row, "windows", "Open windows", shown.windows),
     isRecord(row) && (shown.value ? part(page, row, "value", shown.windows ? "Stored value" : "Value", shown.value) : h("p", { class: "muted" }, "A tombstone: the record has no value.")),
     shown.key && part(page, row, "key", "Key", shown.key, h("button", { type: "button", class: "small", onclick: () => page.onlyKey(patternOf(shown.key)) }, "Filter by this key")),
-    headerList(shown.headers),
+    headerList(shown.headers, page.marked),
     isRecord(row) && page.commandFor(row),
   );
 }
@@ -111,13 +111,13 @@ async function fill(page, row, detail) {
 export const factsLine = (facts) => h("dl", { class: "facts-line" }, facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))));
 
 /** Renders a record's headers, with their values as text or as bytes. */
-export function headerList(headers = []) {
+export function headerList(headers = [], marked = undefined) {
   if (!headers.length) return null;
   const list = (asBytes) => h("dl", { class: "headers" }, headers.map(([name, value]) => [
-    h("dt", {}, visible(name)),
+    h("dt", {}, visible(name, marked)),
     h("dd", {}, !value?.size ? h("span", { class: "none" }, value ? "empty" : "no value")
       : asBytes || value.text === undefined ? h("code", {}, hexOf(bytesOf(value)).replace(/..(?!$)/g, "$& "))
-      : h("bdi", {}, visible(value.text))),
+      : h("bdi", {}, visible(value.text, marked))),
   ]));
   const content = h("div");
   return h("section", {}, h("div", { class: "bar" }, h("h3", {}, "Headers"), choice("Headers", { Text: () => list(false), Bytes: () => list(true) }, content)), content);

@@ -84,6 +84,10 @@ def test_a_deep_match_and_the_bytes_of_headers_are_shown(
     pages.find("[aria-label='Headers as'] button", "Bytes").click()
     pages.wait_for("61 62 20", ".headers")
 
+    pages.open(console, "/records?topic=deep&search=trace", "1 record found")
+    pages.find(".record").click()
+    assert pages.find(".headers mark").text == "trace"
+
 
 def test_records_behind_an_open_transaction_are_mentioned(
     cluster: LocalCluster, pages: Pages, console: Console

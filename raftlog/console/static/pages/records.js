@@ -112,7 +112,7 @@ class Page {
             Array.from({ length: partitions }, (_, each) => h("option", { value: each }, `Partition ${each}`)))
         : h("input", { name: "partitions", value: chosen, placeholder: `All ${count(partitions)} partitions`, "aria-label": "Partitions, separated by commas", pattern: "[0-9, ]*" })),
       h("input", { name: "key", value: key, placeholder: "Key", "aria-label": "Exact key", title: "Matches this exact key. Enter bytes as hex:00ff" }),
-      h("input", { name: "search", type: "search", value: search, placeholder: "Search keys and values  /", "aria-label": "Search keys and values", "aria-keyshortcuts": "/", title: "An all-lowercase search ignores case. Enter bytes as hex:00ff" }),
+      h("input", { name: "search", type: "search", value: search, placeholder: "Search records  /", "aria-label": "Search keys, values and headers", "aria-keyshortcuts": "/", title: "Searches keys, values and headers. An all-lowercase search ignores case. Enter bytes as hex:00ff" }),
       this.submit,
       h("label", { title: "Include the records of aborted and open transactions, and transaction markers" },
         h("input", { type: "checkbox", name: "hidden", value: "1", checked: hidden === "1", onchange: submit }), " show aborted"),
