@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from raftlog.client.admin.methods import CALL_TIMEOUT_S
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ELECTION_WAIT_S
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.work.dead_letters import DeadLetterTopics, dead_letter_topic_for, plain_dead_letter
@@ -20,7 +20,7 @@ from raftlog.config import QueueConfig
 from raftlog.errors import Closed, ConfigError, InvalidTopic, PermissionDenied, UnknownTopic
 from raftlog.model.queue_settings import PROVISIONAL_REVISION, STORED_NAMES, StoredSettings
 from raftlog.net.network import ignore_exception
-from raftlog.net.rpc_queues import OPEN, AlterQueueRequest, AlterQueueResponse
+from raftlog.net.rpc_queues import OPEN, AlterQueueRequest, AlterQueueResponse, DescribeQueuesRequest
 from raftlog.queues.failures import WorkerFailures
 from raftlog.queues.results import ResultTopic
 from raftlog.queues.task_ids import TaskIds
@@ -109,6 +109,8 @@ class QueueContext:
         """True in a forked child process, where the queue still belongs to the parent."""
         self._open_task: asyncio.Task[TopicView] | None = None
         self._view: TopicView | None = None
+        self._offline: frozenset[PartitionView] = frozenset()
+        """The partitions that were left out when the queue was opened. See :meth:`_find_offline`."""
         self._opened_partitions = 0
         """The number of partitions in which the queue has been opened."""
         _contexts.add(self)
@@ -130,7 +132,8 @@ class QueueContext:
     # -- opening ---------------------------------------------------------------------------------------------
 
     async def open(self) -> TopicView:
-        """Look up the topic, and make sure that the queue exists in all of its partitions.
+        """Look up the topic, and make sure that the queue exists in all of its partitions. Do not wait for
+        offline partitions if it has existed before.
 
         Raises:
             UnknownTopic, InvalidTopic, ConnectionLost, RequestTimeout.
@@ -183,7 +186,8 @@ class QueueContext:
         partition_count = len(view.partitions)
         ids = TaskIds(self.cluster, view) if is_new_topic else self.ids
         try:
-            await self._load_ids(ids, partition_count)
+            self._offline = await self._find_offline(view)
+            await self._load_ids(ids, self._without_offline(view.partitions))
             await self._open_partitions(view, first_unopened=0 if is_new_topic else self._opened_partitions)
         except PermissionDenied:
             pass  # This user may add tasks but may not create the queue. The workers will create it instead.
@@ -198,21 +202,48 @@ class QueueContext:
         self._opened_partitions = partition_count
         return view
 
-    async def _load_ids(self, ids: TaskIds, partition_count: int) -> None:
-        await ids.load(range(partition_count))
+    async def _find_offline(self, view: TopicView) -> frozenset[PartitionView]:
+        """Return the partitions that have no leader, if the queue can be opened without them.
+
+        That is so once the queue has stored settings, because it has then been opened in all partitions.
+        Workers bring newer settings to a partition that returns, and create the queue there if it is missing.
+        """
+        cluster = self.cluster
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ELECTION_WAIT_S):
+                await asyncio.gather(*map(cluster.seek_leader, view.partitions))
+                return frozenset()
+
+        offline = frozenset(partition for partition in view.partitions if cluster.route(partition) is None)
+        online = next((partition for partition in view.partitions if partition not in offline), None)
+        if online is not None:
+            request = DescribeQueuesRequest([view.topic_id], [self.config.group])
+            with suppress(PermissionDenied):
+                response, _ = await cluster.call_leader(online, request, timeout=CALL_TIMEOUT_S)
+                if any(row.settings is not None and not row.is_placeholder for row in response.queues):
+                    return offline
+        return frozenset()
+
+    def _without_offline(self, partitions: Sequence[PartitionView]) -> list[PartitionView]:
+        return [each for each in partitions if each not in self._offline or self.cluster.route(each)]
+
+    async def _load_ids(self, ids: TaskIds, partitions: Sequence[PartitionView]) -> None:
+        await ids.load(partition.index for partition in partitions)
 
     async def _open_partitions(self, view: TopicView, *, first_unopened: int) -> None:
         """Create the queue in the topic's partitions from ``first_unopened`` on."""
         responses = []
+        unopened = self._without_offline(view.partitions[first_unopened:])
         if not self.is_group_established:
             # The program has named no group, so its queue may be only a *placeholder*, which disappears
             # when the workers of another group arrive. Partition 0 tells whether the default group is
             # established. If it is, it needs a permanent queue in every partition, even where another
             # group has arrived first.
-            responses = await self.open_in(view.partitions[:1])
+            first = self._without_offline(view.partitions)[0]
+            responses = await self.open_in([first])
             self.is_group_established |= not responses[0].is_placeholder
-            first_unopened = max(first_unopened, 1)
-        self._note_opened(responses + await self.open_in(view.partitions[first_unopened:]))
+            unopened = [partition for partition in unopened if partition is not first]
+        self._note_opened(responses + await self.open_in(unopened))
 
     async def open_in(self, partitions: Iterable[PartitionView], **fields: Any) -> list[AlterQueueResponse]:
         """Open the queue in these partitions. The ``fields`` are added to each request."""
@@ -275,15 +306,15 @@ class QueueContext:
     async def _store(self, view: TopicView, *, replaces: bool) -> list[AlterQueueResponse]:
         """Open the queue with the program's settings, and return the response of each partition."""
         # Partition 0 goes first and assigns the revision, so that workers which start at the same time agree.
+        # While it is offline, the next partition takes its place.
+        first, *others = self._without_offline(view.partitions)
         own = self._own_settings(replaces=replaces)
         given = self._program_config.model_fields_set
         kept = [name for name in STORED_NAMES if name not in given] if replaces else []
         # The broker keeps the other settings in the same step as it stores these, because another worker may
         # be storing its own right now.
-        responses = await self.open_in(
-            view.partitions[:1], settings=own, replaces=replaces, kept_settings=kept
-        )
-        return responses + await self.open_in(view.partitions[1:], settings=responses[0].settings)
+        responses = await self.open_in([first], settings=own, replaces=replaces, kept_settings=kept)
+        return responses + await self.open_in(others, settings=responses[0].settings)
 
     async def open_as_worker(self) -> None:
         """Open the queue, store the settings that the program has passed, and adopt the other stored ones.
@@ -386,7 +417,10 @@ class InspectionContext(QueueContext):
         """Do nothing, because creating the queue is left to the workers."""
         return []
 
-    async def _load_ids(self, ids: TaskIds, partition_count: int) -> None:
+    async def _find_offline(self, view: TopicView) -> frozenset[PartitionView]:
+        return frozenset()
+
+    async def _load_ids(self, ids: TaskIds, partitions: Sequence[PartitionView]) -> None:
         """Do nothing, so that inspecting one task does not need the leaders of all partitions."""
 
 

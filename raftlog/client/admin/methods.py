@@ -18,6 +18,8 @@ log = logging.getLogger("raftlog.client")
 
 T = TypeVar("T")
 CALL_TIMEOUT_S: Final = 30.0
+ELECTION_WAIT_S: Final = 5.0
+"""How long a call that can do without a partition waits for it to elect a leader."""
 _warn_once: Final = lru_cache(maxsize=1_000)(log.warning)
 
 

@@ -28,7 +28,7 @@ from raftlog.client.admin.descriptions import (
 )
 from raftlog.client.admin.former_data import describe_former_data, describe_removed_folders
 from raftlog.client.admin.losses import describe_losses, parse_loss_ids
-from raftlog.client.admin.methods import CALL_TIMEOUT_S, ClusterMethods, OfCluster
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ELECTION_WAIT_S, ClusterMethods, OfCluster
 from raftlog.client.admin.partition_hazards import find_hazard
 from raftlog.client.admin.topic_changes import change_topic, remove_topic
 from raftlog.client.cluster.arguments import is_offset
@@ -152,7 +152,15 @@ class TopicMethods(ClusterMethods):
         if exist_ok and not response.created:
             self._compare_with_existing(request, response.topic)
 
-        await self._wait_for_first_leaders(name, response, deadline, timeout)
+        if response.created or uncertain_attempts.has_any:
+            await self._wait_for_first_leaders(name, response, deadline, timeout)
+            return
+
+        # Another process may have created the topic just now. If the topic is older, a partition that is
+        # offline must not keep the program from using the others.
+        deadline = min(deadline, asyncio.get_running_loop().time() + ELECTION_WAIT_S)
+        with contextlib.suppress(RequestTimeout):
+            await self._wait_for_first_leaders(name, response, deadline, timeout)
 
     async def _wait_for_first_leaders(
         self, name: str, response: CreateTopicResponse, deadline: float, timeout: float
