@@ -16,7 +16,9 @@ from raftlog.api import connect
 from raftlog.api.log import Log
 from raftlog.client.admin.groups import EmptyGroupCommitter, check_topics
 from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.admin.methods import ELECTION_WAIT_S
 from raftlog.client.admin.partition_hazards import find_hazard
+from raftlog.client.admin.queues import describe_queue_now
 from raftlog.client.cluster.cluster_client import (
     UNKNOWN_TOPIC_GRACE_S,
     Bootstrap,
@@ -93,7 +95,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # connections and metadata
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
-    "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S",
+    "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S", "ELECTION_WAIT_S",
     "ENDLESS_DELIVERY", "inherits_deadline", "is_outage", "no_deadline",
     # offsets and groups
     "OffsetFinder", "PartitionName", "to_topic_partition", "to_ms", "GroupOffset", "GROUPS_TOPIC",
@@ -111,7 +113,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # queues
     "TaskId", "WorkThreads", "DELAY_MAX_S", "RUNNING", "FLUSH_GRACE_S", "DeadLetter", "LetterOutcome",
     "TaskDetails", "Unfinished", "issue_task_id", "TaskAdmin", "dead_letter_admin", "preview_letters",
-    "preview_task_removal", "preview_task_retry",
+    "preview_task_removal", "preview_task_retry", "describe_queue_now",
 ]  # fmt: skip
 
 

@@ -19,8 +19,8 @@ from ray.serve.exceptions import RayServeException
 from ray.serve.schema import TaskProcessorAdapter, TaskProcessorConfig, TaskResult
 
 from raftlog import Log, Queue, TaskStatus
-from raftlog.api.extension import FLUSH_GRACE_S, RUNNING
-from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout, TaskCancelled, TaskFailed
+from raftlog.api.extension import ELECTION_WAIT_S, FLUSH_GRACE_S, RUNNING, describe_queue_now
+from raftlog.errors import ConfigError, InvalidRecord, RequestTimeout, TaskCancelled, TaskFailed, UnknownQueue
 from raftlog.serve.consumer import Consumer, Handler
 from raftlog.serve.messages import TASK_HEADER, decode, encode_call
 from raftlog.serve.settings import TaskQueueConfig
@@ -283,14 +283,29 @@ class TaskQueue(TaskProcessorAdapter):
 
         These are the numbers of ``waiting``, ``running`` and ``delayed`` tasks, how many of them have
         ``failed`` before, the age of the oldest (``oldest_s``), and what each of the ``workers`` holds.
+
+        ``unavailable`` lists the partitions that have no leader. While there are any, the numbers and the age
+        are None, and ``workers`` covers only the other partitions.
+
+        Raises:
+            RequestTimeout: no partition has a leader.
         """
-        queue = self._log.describe_queue(self._config.queue_name, self._settings.group)
-        names = ("waiting", "running", "delayed", "failed", "oldest_s", "workers")
-        return {name: getattr(queue, name) for name in names}
+        queue = describe_queue_now(self._log, self._config.queue_name, self._settings.group, ELECTION_WAIT_S)
+        names = ("waiting", "running", "delayed", "failed", "oldest_s")
+        totals = {name: None if queue.unavailable else getattr(queue, name) for name in names}
+        return {**totals, "workers": queue.workers, "unavailable": queue.unavailable}
 
     def health_check_sync(self) -> list[dict[str, Any]]:
-        """Return ``{name: {"ok": "pong"}}`` for each process that is taking tasks."""
-        return [{name: {"ok": "pong"}} for name in self.get_metrics_sync()["workers"]]
+        """Return ``{name: {"ok": "pong"}}`` for each process that is taking tasks from any partition.
+
+        Raises:
+            RequestTimeout: no partition has a leader.
+        """
+        try:
+            queue = describe_queue_now(self._log, self._config.queue_name, self._settings.group)
+        except UnknownQueue:  # No process has added or taken a task yet.
+            return []
+        return [{name: {"ok": "pong"}} for name in queue.workers]
 
     async def enqueue_task_async(
         self, task_name: str, args: Any = None, kwargs: Any = None, **options: Any

@@ -31,8 +31,8 @@ class Backlog:
     divided by ``target_ongoing_requests``. A delayed task may be counted at first, until one of the replicas
     has seen that it is not due yet.
 
-    The policy checks the queue every 2 seconds. If it cannot reach any broker, it leaves the number of
-    replicas unchanged.
+    The policy checks the queue every 2 seconds. While a partition has no leader or no broker responds, it
+    still adds replicas for the work that it can count, but removes none.
 
     Args:
         queue: the task processor's ``queue_name``.
@@ -53,8 +53,8 @@ class Backlog:
         self._group = group
         self._login = login or {}
         self._log: Log | None = None
-        self._tasks: int | None = None
-        """The cached number of waiting and running tasks, or None until the first query succeeds."""
+        self._count = 0, False
+        """The cached number of waiting and running tasks, and whether it covers all partitions."""
         self._asked_at = float("-inf")
         self._thread: threading.Thread | None = None
         self._brokers_unresponsive = False
@@ -70,29 +70,30 @@ class Backlog:
             )
             self._thread.start()
 
-        if self._tasks is None:
-            return ctx.target_num_replicas, {}
         assert ctx.config is not None, "an autoscaled deployment must have an autoscaling_config"
-        work = self._tasks + ctx.total_num_requests
-        return work / ctx.config.get_target_ongoing_requests(), {}
+        tasks, is_complete = self._count
+        replicas = (tasks + ctx.total_num_requests) / ctx.config.get_target_ongoing_requests()
+        return replicas if is_complete else max(replicas, ctx.target_num_replicas), {}
 
     def _refresh_task_count(self) -> None:
-        """Refresh the cached task count. Keep the previous count if the brokers do not respond."""
+        """Refresh the cached task count."""
         try:
             import raftlog
+            from raftlog.api.extension import describe_queue_now
 
             # A Log with login arguments is kept. Without them, connect() is called every time, which is cheap
             # because it reuses the existing connections.
             if self._log is None or not self._login:
                 self._log = raftlog.connect(self._cluster, **self._login)
             try:
-                queue = self._log.describe_queue(self._queue, self._group)
-                self._tasks = queue.waiting + queue.running
+                queue = describe_queue_now(self._log, self._queue, self._group)
+                self._count = queue.waiting + queue.running, not queue.unavailable
             except UnknownQueue, UnknownTopic:  # the queue has not been used yet
-                self._tasks = 0
+                self._count = 0, True
             self._brokers_unresponsive = False
         # A TypeError means that the login arguments do not fit ``connect``. Warn only once for each outage.
         except (RaftlogError, TypeError) as error:
+            self._count = 0, False
             if not self._brokers_unresponsive:
                 logging.getLogger("raftlog.serve").warning(
                     "keeping the current number of replicas, because the tasks in %r cannot be counted: %s",

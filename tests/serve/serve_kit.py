@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,10 +12,11 @@ from waiting import until
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")
+    from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
     from ray.serve.schema import TaskProcessorConfig
     from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
-from raftlog.serve import TaskQueue, consumer
+from raftlog.serve import Backlog, TaskQueue, consumer
 
 __all__ = ["instantiate_adapter_from_config", "task_handler"]
 
@@ -63,3 +65,25 @@ def ended(queue: TaskQueue, task_id: str) -> Any:
         lambda: queue.get_task_status_sync(task_id).status in ("SUCCESS", "FAILURE", "REVOKED"),
     )
     return queue.get_task_status_sync(task_id)
+
+
+def policy_of(**arguments: Any) -> Any:
+    """Return the policy as Serve's controller gets it, after it has been pickled by value."""
+    given = AutoscalingPolicy(policy_function=Backlog, policy_kwargs=arguments)
+    return given.get_policy()(**given.policy_kwargs)
+
+
+def context(requests: float = 0.0, replicas: int = 3) -> Any:
+    """Return the context that Serve passes to an autoscaling policy."""
+    config = AutoscalingConfig(min_replicas=0, max_replicas=9, target_ongoing_requests=2)
+    return SimpleNamespace(total_num_requests=requests, target_num_replicas=replicas, config=config)
+
+
+def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
+    """Wait until the policy asks for ``replicas`` replicas."""
+
+    def is_wanted() -> bool:
+        policy._asked_at = float("-inf")  # Pretend that the two seconds between queries have passed.
+        return bool(policy(ctx) == (replicas, {}))
+
+    until(f"the policy wants {replicas} replicas", is_wanted)

@@ -6,41 +6,11 @@ from __future__ import annotations
 
 import socket
 import time
-import warnings
-from types import SimpleNamespace
 from typing import Any
 
-from waiting import until
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")
-    from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
-
 from raftlog.queues.task import Task
-from raftlog.serve import Backlog
 from raftlog.testing.local_cluster import LocalCluster
-
-
-def policy_of(**arguments: Any) -> Any:
-    """Return the policy as Serve's controller gets it, after it has been pickled by value."""
-    given = AutoscalingPolicy(policy_function=Backlog, policy_kwargs=arguments)
-    return given.get_policy()(**given.policy_kwargs)
-
-
-def context(requests: float = 0.0, replicas: int = 3) -> Any:
-    """Return the context that Serve passes to an autoscaling policy."""
-    config = AutoscalingConfig(min_replicas=0, max_replicas=9, target_ongoing_requests=2)
-    return SimpleNamespace(total_num_requests=requests, target_num_replicas=replicas, config=config)
-
-
-def until_wanted(policy: Any, replicas: float, ctx: Any) -> None:
-    """Wait until the policy asks for ``replicas`` replicas."""
-
-    def is_wanted() -> bool:
-        policy._asked_at = float("-inf")  # Pretend that the two seconds between queries have passed.
-        return bool(policy(ctx) == (replicas, {}))
-
-    until(f"the policy wants {replicas} replicas", is_wanted)
+from tests.serve.serve_kit import context, policy_of, until_wanted
 
 
 def test_replica_count_follows_the_backlog(cluster: LocalCluster, login: dict[str, Any]) -> None:
