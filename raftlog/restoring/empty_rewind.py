@@ -16,8 +16,8 @@ from functools import partial
 from typing import Final, Literal, Self
 
 from raftlog.client.admin.groups import ResetTo
-from raftlog.client.admin.methods import CALL_TIMEOUT_S
-from raftlog.client.admin.queues import QueueDescription
+from raftlog.client.admin.methods import CALL_TIMEOUT_S, ELECTION_WAIT_S
+from raftlog.client.admin.queues import QueueAdmin, QueueDescription
 from raftlog.client.admin.topic_changes import remove_topic
 from raftlog.client.cluster.cluster_client import ClusterClient
 from raftlog.client.consumer.offsets import Offset, PartitionName, to_certain_ms
@@ -65,6 +65,9 @@ class EmptyRewind(Rewind):
     _queues: list[QueueDescription]
     """The task queues through which the group reads its sources."""
     _sources: set[str]
+    _unchecked_topics: list[str]
+    """The topics that have no leader, so that it is unknown whether the group has a queue in them."""
+    _empties_outputs: bool
     outputs: tuple[EmptiedTopic, ...] = ()
     """The output topics that the rewind empties."""
     _dead_lettered: Sequence[str] = ()
@@ -83,12 +86,13 @@ class EmptyRewind(Rewind):
         self = cls(target, group)
         if mirrored_topic(group):
             raise ConfigError(f"cannot rewind group {group!r}, because it holds the position of a mirror")
+        names = list(dict.fromkeys(outputs))
+        self._empties_outputs = bool(names)
         await self._find_unfinished_rewind()
         await self._find_sources()
         if not (self._sources or self._layout.topics or group in await target.admin.groups()):
             raise await target.admin._unknown_group_error(group)
 
-        names = list(dict.fromkeys(outputs))
         if read := sorted({*self._sources, *self._layout.topics}.intersection(names)):
             raise ConfigError(f"cannot empty {read[0]!r} as an output, because group {group!r} reads it")
         self.outputs = tuple([await describe_output(target, name) for name in names])
@@ -105,6 +109,9 @@ class EmptyRewind(Rewind):
         return [
             f"the group's dead letters of {topic!r} are removed, because their records are processed again"
             for topic in self._dead_lettered
+        ] + [
+            f"topic {topic!r} has no leader. If the group also has a task queue there, it is not moved"
+            for topic in self._unchecked_topics
         ]
 
     @property
@@ -113,14 +120,30 @@ class EmptyRewind(Rewind):
         return bool(self._layout.topics) or self._unfinished_destination is not None
 
     async def _find_sources(self) -> None:
+        """Find the topics that the pipeline reads, and wait only for the leaders of those."""
+
+        def is_source(topic: str) -> bool:
+            return not topic.startswith(RETRY_TOPIC_PREFIX) and pipeline_of(topic) != self._group
+
+        admin = QueueAdmin(self._target.cluster)
+        groups = self._layout.groups
+        read = {place.topic for group in groups for place in await self._position_of(group)}
+        queues, unseen_topics = await admin._survey_queues(None, ELECTION_WAIT_S)
+        topics = {queue.topic for queue in queues if queue.group in groups and is_source(queue.topic)}
+
+        # Only a topic's leaders know its queues. A topic without any leader is taken to be unrelated, with a
+        # warning, unless it may be the group's only source, or its results might be deleted with the outputs.
+        needs_all = self._empties_outputs or not (read or topics or self._layout.topics)
+        unseen = list(filter(is_source, unseen_topics))
+        topics.update(topic for topic in unseen if needs_all or topic in read)
+        self._unchecked_topics = [topic for topic in unseen if topic not in topics]
+
         self._queues = [
             queue
-            for queue in await self._target.admin.describe_queues()
-            if queue.group in self._layout.groups
-            and not queue.topic.startswith(RETRY_TOPIC_PREFIX)
-            and pipeline_of(queue.topic) != self._group
+            for topic in sorted(topics)
+            for queue in await admin.describe_queues(topic)
+            if queue.group in groups
         ]
-        read = {place.topic for group in self._layout.groups for place in await self._position_of(group)}
         self._sources = {topic for topic in read if pipeline_of(topic) != self._group}
         self._sources.update(queue.topic for queue in self._queues)
 

@@ -14,6 +14,7 @@ from raftlog.cli.restoring import restorable_until
 from raftlog.cli.session import Session
 from raftlog.client.admin import queues
 from raftlog.errors import RequestTimeout
+from raftlog.restoring.empty_rewind import EmptyRewind
 from raftlog.testing import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -30,13 +31,25 @@ def cluster() -> Iterator[LocalCluster]:
             for partition in range(3):
                 producer.send_batch("jobs", [b"x"] * 100, partition=partition).result(PATIENCE_S)
         log.commit_offsets("billing", {("jobs", partition): 100 for partition in range(3)})
+        log.create_topic("healthy")
+        log.commit_offsets("audit", {("healthy", 0): 0})
+        with log.queue("healthy", group="mailers") as queue:
+            queue.create()
+        with log.queue("single", group="loners") as queue:
+            queue.put(b"x")
         with log.queue("jobs") as queue:
             queue.take(timeout=PATIENCE_S)[0].release()
         until("all tasks wait", lambda: log.describe_queue("jobs").waiting == 300)
 
         cluster.kill_broker(log.describe_topic("single").partitions[0].replicas[0])
         until("the groups have coordinators", log.groups)
+        until("the replicated topic has a leader", lambda: log.describe_queues("healthy"))
         yield cluster
+
+
+@pytest.fixture(autouse=True)
+def no_wait_for_elections(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftlog.restoring.empty_rewind.ELECTION_WAIT_S", 0)
 
 
 def run(cluster: LocalCluster, command: str) -> str:
@@ -89,3 +102,23 @@ def test_the_note_before_a_deletion_does_not_wait_for_leaders(
     points = SimpleNamespace(archive="file:///archive", keep_ms=60_000, marks={})
     monkeypatch.setattr(Log, "describe_points", lambda *_: points)
     assert "a task queue only with the whole cluster" in restorable_until(cluster.log, topic, is_whole=True)
+
+
+@pytest.mark.parametrize("group", ["audit", "mailers"])
+def test_a_rewind_does_not_wait_for_unrelated_topics(cluster: LocalCluster, group: str) -> None:
+    output = run(cluster, f"groups rewind {group} --to earliest --yes")
+    assert "healthy 0 0" in output
+    assert "topic 'single' has no leader" in output
+    assert "'jobs'" not in output
+
+
+@pytest.mark.parametrize(
+    ("group", "outputs", "topic"),
+    [("workers", [], "jobs"), ("loners", [], "single"), ("audit", ["healthy.dead"], "single")],
+)
+def test_a_rewind_needs_the_leaders_of_topics_that_may_matter(
+    cluster: LocalCluster, group: str, outputs: list[str], topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(queues, "LEADER_TIMEOUT_S", 0)
+    with pytest.raises(RequestTimeout, match=f"cannot count the tasks in topic '{topic}'"):
+        cluster.log._call(EmptyRewind.plan(cluster.log._connected().cluster, group, outputs))
