@@ -7,6 +7,7 @@ one background thread. The cluster starts in a fraction of a second and leaves n
 import asyncio
 import concurrent.futures
 import contextlib
+import os
 import shutil
 import tempfile
 import threading
@@ -31,8 +32,12 @@ from raftlog.broker.bootstrap.upgrading import needs_consent_to_upgrade, upgrade
 from raftlog.broker.broker import Broker, BrokerPlace
 from raftlog.broker.start import start_broker
 from raftlog.broker.tuning import open_files
+from raftlog.client.admin.methods import ELECTION_WAIT_S
 from raftlog.client.cluster import ending
 from raftlog.client.cluster.cluster_client import Bootstrap, ClusterClient
+from raftlog.client.cluster.process_client import Closable, ProcessClient
+from raftlog.client.cluster.waiting import Deadline
+from raftlog.client.producer.sync_producer import Producer
 from raftlog.config import BrokerConfig
 from raftlog.controller.controller import Controller, ObservedProcesses
 from raftlog.controller.reconcile import JoinBroker, Node, Policy, StartBroker
@@ -52,6 +57,10 @@ T = TypeVar("T")
 _START_TIMEOUT_S = 300.0
 """Timeout for starting and stopping brokers. It is far more than a busy machine needs, so only a hang reaches
 it.
+"""
+_CLOSE_TIMEOUT_S = ELECTION_WAIT_S
+"""How long ``stop`` waits for open handles if killed brokers have taken a partition offline. This leaves the
+other partitions enough time for an election.
 """
 
 
@@ -285,12 +294,35 @@ class LocalCluster:
         return tuple((host, port) for _incarnation, host, port in addresses)
 
     def stop(self) -> None:
-        """Close all Logs, stop the brokers, and delete the data directory if it is temporary."""
+        """Close all Logs, stop the brokers, and delete the data directory if it is temporary.
+
+        Raises:
+            DeliveryFailed, RequestTimeout: a producer that was left open could not deliver its records.
+        """
         self._log = None
         with contextlib.ExitStack() as closing:
             closing.callback(self._stop_brokers)
             for log in list(self._logs):
                 closing.callback(log.close)
+            # Nothing restarts a killed broker now, so handles would wait in vain for an offline partition.
+            if self._loop is not None and self._await(self._has_offline_partition()):
+                deadline = Deadline(_CLOSE_TIMEOUT_S)
+                has_majority = 2 * len(self._brokers) > self._broker_count
+                for client in filter(None, (log._clients.get(os.getpid()) for log in list(self._logs))):
+                    if not has_majority:
+                        closing.callback(_abandon_handles, client, deadline)
+                    for handle in list(client.handles):
+                        closing.callback(_close_if_producer, handle, deadline)
+
+    async def _has_offline_partition(self) -> bool:
+        """Return whether the killed brokers leave any partition without a majority of its replicas."""
+        running = self._brokers
+        return not running or any(
+            2 * sum(broker_id in running for _, broker_id in partition.members) <= len(partition.members)
+            for broker in running.values()
+            for topic in broker.image.topics.values()
+            for partition in topic.partitions
+        )
 
     def _start_empty(self) -> None:
         """Replace the cluster with a new one, unless its data directory is the user's."""
@@ -397,6 +429,19 @@ class LocalCluster:
     async def _restart(self, broker_id: int) -> None:
         await self._start_one(broker_id)
         self._share_addresses()
+
+
+def _close_if_producer(handle: Closable, deadline: Deadline) -> None:
+    """Close a producer without transactions, and raise an error if it still has records at the deadline."""
+    if isinstance(handle, Producer) and handle._core.transactions is None:
+        handle.close(deadline.left() if handle._core.has_undelivered else None)
+
+
+def _abandon_handles(client: ProcessClient, deadline: Deadline) -> None:
+    """Close a client's handles as at the exit of its process, without waiting for their last commits."""
+    for handle in list(client.handles):
+        handle._end()
+    client.io.call(client.cluster.close_handles(deadline.left() or 0.0))
 
 
 def _with_kafka_port(config: BrokerConfig | None) -> BrokerConfig:

@@ -10,8 +10,8 @@ import pytest
 from waiting import PATIENCE_S, leader_of, until
 
 import raftlog
-from raftlog.errors import DeliveryFailed, ForeignDataDir
-from raftlog.testing import LocalCluster
+from raftlog.errors import DeliveryFailed, ForeignDataDir, RequestTimeout
+from raftlog.testing import LocalCluster, local_cluster
 
 
 @pytest.mark.slow
@@ -149,6 +149,51 @@ def test_a_killed_broker_comes_back_with_its_data() -> None:
                 cluster.kill_broker(leader)
                 assert producer.send("t", b"x").result(PATIENCE_S).offset == round_number
                 cluster.restart_broker(leader)
+
+
+@pytest.mark.parametrize("brokers", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_stop_does_not_wait_for_records_that_killed_brokers_cannot_take(
+    brokers: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_cluster, "_CLOSE_TIMEOUT_S", 0)
+    cluster = LocalCluster(brokers).start()
+    cluster.log.create_topic("t", replication_factor=1)
+    producer = cluster.log.producer()
+    producer.send("t", b"x").result(PATIENCE_S)
+    cluster.kill_broker(leader_of(cluster.log, "t"))
+    producer.send("t", b"y")
+    with pytest.raises(RequestTimeout, match="1 records are still in flight"):
+        cluster.stop()
+    assert not cluster.data_dir.exists()
+
+
+@pytest.mark.slow
+def test_stop_does_not_wait_for_commits_that_killed_brokers_cannot_take(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(local_cluster, "_CLOSE_TIMEOUT_S", 0.1)
+    with LocalCluster() as cluster:
+        cluster.log.create_topic("t")
+        queue = cluster.log.queue("t")
+        queue.put(b"x")
+        (task,) = queue.take(timeout=PATIENCE_S)
+        consumer = cluster.log.consumer("t", group="g", auto_commit=True)
+        assert consumer.poll(timeout=PATIENCE_S)
+        cluster.kill_broker(0)
+        task.done()
+    assert "could not notify the brokers in time" in caplog.text
+    assert "within 30 s" not in caplog.text
+
+
+@pytest.mark.slow
+def test_stop_waits_for_an_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(local_cluster, "_CLOSE_TIMEOUT_S", 0)
+    with LocalCluster(brokers=3) as cluster:
+        cluster.log.create_topic("t")
+        producer = cluster.log.producer()
+        cluster.kill_broker(leader_of(cluster.log, "t"))
+        delivery = producer.send("t", b"x")
+    assert delivery.result(0).offset == 0
 
 
 def test_directories_of_two_clusters_are_not_mixed(tmp_path: Path) -> None:
