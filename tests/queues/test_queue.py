@@ -688,7 +688,8 @@ def test_without_retries_a_killed_worker_loses_only_its_started_task(world: Queu
 
     world.run(put())
     world.start("ann", serve("ann", 50))
-    world.until(lambda: world.finished() == 49)
+    world.until(lambda: world.finished() == 49 and len(done) == 50)
+    world.loop.run_for(0.1)  # The report that the task has started must reach the leader.
     world.kill("ann")
     world.start("bob", serve("bob", -1))
     world.until(lambda: world.finished() >= 100)

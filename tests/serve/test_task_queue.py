@@ -127,7 +127,7 @@ def test_failed_tasks_are_retried_and_then_dead_lettered(configure: Configures, 
             assert ended(queue, plain.put(b"no JSON")).status == "FAILURE"
     with log.consumer("unknown") as consumer:
         letters = [record.value for record in consumer.records(until="end")]
-    assert letters == [b'{"args":["la"],"kwargs":{}}', b"no JSON"]
+    assert letters == [b'{"args":["la"],"kwargs":{},"version":2}', b"no JSON"]
 
     failed = configure(queue_name="failed")
     with Replica(failed, Letters), log.consumer("failed") as consumer:
