@@ -20,7 +20,7 @@ def test_the_count_survives_a_restart_and_a_rewind_warns_of_a_replay(run, cluste
     def describe():
         return " ".join(run("groups", "describe", "g").stdout.split())
 
-    process(3_600_000, *range(77))
+    process(3_600_000, 3_600_000, *range(77))  # A single record that is far ahead would be an outlier.
     for broker in range(3):
         cluster.kill_broker(broker)
     for broker in range(3):

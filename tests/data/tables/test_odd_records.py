@@ -95,7 +95,7 @@ def test_record_that_fits_the_table_is_not_a_dead_letter(feed: Feed, letters: li
 def test_record_without_a_required_value_is_a_dead_letter(feed: Feed, letters: list[bytes], key: Any) -> None:
     table = pa.schema([pa.field("id", pa.int64(), nullable=key is not None)])
     feed.step({"n": 1}, reading=DEAD_LETTERS, create=table, key=key)
-    feed.step({"id": "a"}, {"id": 1}, key=key)
+    feed.step({"id": "a"}, {"id": 1}, key=key, accept="siblings")
     assert (stored(feed), letters) == ([{"id": 1}], [b'{"n": 1}', b'{"id": "a"}'])
 
 

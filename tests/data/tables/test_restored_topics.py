@@ -106,6 +106,7 @@ def test_a_table_that_is_rolled_back_to_before_a_restore_gets_no_row_twice(feed)
         feed.run()
     feed.group = "successor"
     feed.log.reset_offsets(feed.group, feed.name, {(feed.name, 0): 1}, create=True)
+    feed.run(accept="late-start")
     assert load(feed) == list(range(6))
 
 

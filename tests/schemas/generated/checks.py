@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +19,7 @@ from pyiceberg.schema import make_compatible_name
 import raftlog
 from raftlog.data import streaming, unfit
 from raftlog.data.typed import values_of
-from raftlog.errors import ConfigError
+from raftlog.errors import ConfigError, InvalidRecord
 from raftlog.schemas.schema_arguments import schema_of
 from tests.data.tables.lake_kit import Lake
 from tests.data.tables.local_kit import LocalDataset
@@ -100,7 +99,7 @@ class Loader:
             lake = Lake(kind, self._folder, f"t{start}")
             lake.catalog = self._catalog
             try:
-                letters, warnings = self._load(case, lake, start)
+                letters, rejection = self._load_or_accept(case, lake, start)
             except ConfigError as error:
                 if not _lacks_type(kind, schema.kind) or "field_" not in str(error):
                     raise
@@ -111,7 +110,7 @@ class Loader:
             for row, cells in enumerate(cells_of(columns)):
                 if row in stored:
                     assert row not in reasons, f"{kind} has the rejected value {row}"
-                    expected = _storable(cells, schema.kind, "", kind, warnings) or {}
+                    expected = _storable(cells, schema.kind, "", kind, rejection) or {}
                     found = _storable(stored[row], schema.kind, "", kind, None) or {}
                     assert found == expected, (
                         f"{kind} has value {row} as {found!r:.500}, not {expected!r:.500}"
@@ -125,11 +124,19 @@ class Loader:
             counts.update({f"rows in {kind}": len(stored), f"dead letters of {kind}": len(letters)})
             rmtree(self._folder / ("shop" if kind == "iceberg" else kind), ignore_errors=True)
 
-    def _load(self, case: Case, lake: Lake, start: int) -> tuple[list[bytes], list[str]]:
+    def _load_or_accept(self, case: Case, lake: Lake, start: int) -> tuple[list[bytes], str]:
+        """Return the dead letters, and the error whose advice the load had to follow, if any."""
+        try:
+            return self._load(case, lake, start, accept=[]), ""
+        except InvalidRecord as error:
+            if "accept='empty-structs'" not in str(error):
+                raise
+            return self._load(case, lake, start, accept=["empty-structs"]), str(error)
+
+    def _load(self, case: Case, lake: Lake, start: int, accept: list[str]) -> list[bytes]:
         group = f"{lake.kind}-{start}"
         reading = {"schema": case.schema, "record_columns": ["offset"], "on_error": "dead-letters"}
-        creation = {} if lake.kind == "parquet" else {"create": True}
-        creation["accept"] = "empty-structs"
+        creation = {"accept": accept} | ({} if lake.kind == "parquet" else {"create": True})
         with _without_ray() as found:
             begin = {(TOPIC, 0): start}
             for batch in raftlog.stream(
@@ -160,19 +167,15 @@ class Loader:
 
 
 @contextmanager
-def _without_ray() -> Iterator[tuple[list[bytes], list[str]]]:
-    """Run Datasets in this process. Yield lists that collect the dead letters and the warnings."""
+def _without_ray() -> Iterator[list[bytes]]:
+    """Run Datasets in this process. Yield a list that collects the dead letters."""
     letters: list[bytes] = []
-    warnings: list[str] = []
     with (
         patch.object(streaming, "dataset_of", LocalDataset.reading),
         patch.object(unfit, "dataset_of", LocalDataset.reading),
         patch.object(unfit, "write_topic", lambda ds, *_, **__: letters.extend(ds.column("value"))),
-        patch.object(
-            logging.getLogger("raftlog.data"), "warning", lambda text, *a: warnings.append(text % a)
-        ),
     ):
-        yield letters, warnings
+        yield letters
 
 
 def _is_milliseconds(kind: pa.DataType) -> bool:
@@ -209,30 +212,30 @@ def _has_no_fields(kind: pa.DataType) -> bool:
     return bool(pa.types.is_null(kind) or (pa.types.is_nested(kind) and all(map(_has_no_fields, parts))))
 
 
-def _storable(cell: Any, kind: pa.DataType, path: str, table: str, warnings: list[str] | None) -> Any:
+def _storable(cell: Any, kind: pa.DataType, path: str, table: str, rejection: str | None) -> Any:
     """Return a cell without its null fields, and without those that no table can store.
 
     Args:
-        warnings: Those of the write, which must name each such part that has a value. With None, the cell
-            comes from the table.
+        rejection: The error of the first write, which must have failed if such a part has a value. With None,
+            the cell comes from the table.
     """
     if path and _has_no_fields(kind):
-        if warnings is not None and (cell or (cell == {} and pa.types.is_struct(kind))):
-            assert any(repr(path) in warning for warning in warnings), f"{table} drops {path} in silence"
+        if rejection is not None and (cell or (cell == {} and pa.types.is_struct(kind))):
+            assert rejection, f"{table} drops {path} in silence"
         return None
     if cell is None or not pa.types.is_nested(kind):
         return cell
     if pa.types.is_map(kind):
         return {
-            key: _storable(item, kind.item_type, f"{path}[]", table, warnings) for key, item in cell.items()
+            key: _storable(item, kind.item_type, f"{path}[]", table, rejection) for key, item in cell.items()
         }
     if pa.types.is_list(kind):
-        return [_storable(item, kind.value_type, f"{path}[]", table, warnings) for item in cell]
+        return [_storable(item, kind.value_type, f"{path}[]", table, rejection) for item in cell]
 
     parts = {}
     for field in kind:
         # Iceberg's data files have escaped names.
-        name = make_compatible_name(field.name) if table == "iceberg" and warnings is None else field.name
+        name = make_compatible_name(field.name) if table == "iceberg" and rejection is None else field.name
         inner = f"{path}.{field.name}" if path else field.name
-        parts[field.name] = _storable(cell.get(name), field.type, inner, table, warnings)
+        parts[field.name] = _storable(cell.get(name), field.type, inner, table, rejection)
     return {name: part for name, part in parts.items() if part is not None}
