@@ -2,7 +2,8 @@
 
 ``data/pickles.json`` has two parts. ``values`` has each distinct pickle of some sample values, under the
 first release that wrote it. ``descriptions`` has a pickle by release 1.9 of each description that the API
-returns. Every field there holds its own name, so that a lost field cannot hide behind its default.
+returns, and a further one under each later release whose pickle differs. Every field there holds its own
+name, so that a lost field cannot hide behind its default.
 """
 
 from __future__ import annotations
@@ -82,9 +83,10 @@ def test_a_value_has_its_fields(sample: str) -> None:
     repr(value)  # This reads the fields that are newer than the pickle too, which must have got defaults.
 
 
-@pytest.mark.parametrize("name", PICKLES["descriptions"])
-def test_a_description_has_its_fields(name: str) -> None:
-    stored = PICKLES["descriptions"][name]
+@pytest.mark.parametrize("sample", PICKLES["descriptions"])
+def test_a_description_has_its_fields(sample: str) -> None:
+    name, _, _release = sample.partition(" ")
+    stored = PICKLES["descriptions"][sample]
     description = load(stored["pickle"])
     fields = [field for field in stored["fields"].split() if field != "has_tried_all"]  # 2.0 has removed it.
 
