@@ -22,6 +22,7 @@ Linux link, the stored paths are valid wherever the fixture is unpacked.
 """
 ARCHIVE = f"file://{HERE}/archive"
 ARCHIVE_LEVEL = 5
+LAST_LEVEL_OF_1X = 12
 CLUSTER = "local"
 """The cluster's name, which ``LocalCluster`` does not let us choose."""
 BROKERS = 3

@@ -25,7 +25,7 @@ from raftlog.broker.recovery.from_archive.archive_restore import finish_restore,
 from raftlog.broker.recovery.from_archive.takeover import Takeover
 from raftlog.storage import real_disk
 from raftlog.testing import LocalCluster
-from tests.stored.fixture import ARCHIVE, BROKERS, CLUSTER, HERE, OPENED_AFTER_MS, Manifest
+from tests.stored.fixture import ARCHIVE, BROKERS, CLUSTER, HERE, LAST_LEVEL_OF_1X, OPENED_AFTER_MS, Manifest
 
 DATA = Path(__file__).parent / "data"
 
@@ -89,15 +89,20 @@ def _set_clock(patch: pytest.MonkeyPatch, now_ms: int) -> None:
 @contextmanager
 def open_cluster() -> Iterator[raftlog.Log]:
     """Start the brokers of the unpacked fixture, and upgrade the cluster to the current feature level."""
-    with LocalCluster(BROKERS, data_dir=Path("brokers").absolute(), upgrade=True) as cluster:
+    with LocalCluster(BROKERS, data_dir=Path("brokers").absolute(), upgrade=_is_of_1x()) as cluster:
         yield cluster.log
 
 
 @contextmanager
 def open_cluster_on_ray() -> Iterator[raftlog.Log]:
     """Do the same on the Ray cluster to which this process is attached. The brokers end with that cluster."""
-    with raftlog.start(CLUSTER, brokers=BROKERS, data_dir=f"{HERE}/brokers", upgrade=True) as log:
+    with raftlog.start(CLUSTER, brokers=BROKERS, data_dir=f"{HERE}/brokers", upgrade=_is_of_1x()) as log:
         yield log
+
+
+def _is_of_1x() -> bool:
+    """Return whether the unpacked fixture needs consent to its upgrade. All others must open without it."""
+    return Manifest.load().level <= LAST_LEVEL_OF_1X
 
 
 def restore_from_archive(manifest: Manifest, point: str | int | None = None) -> None:

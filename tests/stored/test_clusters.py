@@ -18,7 +18,7 @@ ARCHIVE_LEVELS = [level for level in LEVELS if level >= ARCHIVE_LEVEL]
 
 
 def test_no_level_has_lost_its_fixtures() -> None:
-    assert LEVELS[:9] == [1, 4, 6, 7, 8, 9, 10, 11, 12]
+    assert LEVELS[:10] == [1, 4, 6, 7, 8, 9, 10, 11, 12, 13]
     assert levels_with("killed") == LEVELS
     assert levels_with("regrouped") == [level for level in LEVELS if level >= 12]
     assert levels_with("ray") == ARCHIVE_LEVELS

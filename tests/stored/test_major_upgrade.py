@@ -12,10 +12,8 @@ from raftlog.cli.main import app
 from raftlog.errors import IncompatibleVersion
 from raftlog.testing import LocalCluster
 from tests.stored.features import records
-from tests.stored.fixture import BROKERS
+from tests.stored.fixture import BROKERS, LAST_LEVEL_OF_1X
 from tests.stored.stored_kit import open_cluster, unpacked
-
-LAST_LEVEL_OF_1X = 12
 
 
 def files_in(folder: Path) -> dict[Path, bytes]:

@@ -13,6 +13,7 @@ from tests.stored.features import (
     archive,
     checkpoints,
     compaction,
+    crashes,
     groups,
     joins,
     once,
@@ -22,6 +23,7 @@ from tests.stored.features import (
     runs,
     schedules,
     security,
+    serve_tasks,
     stages,
     state,
     transactions,
@@ -42,6 +44,8 @@ _IN_ORDER = (
     windows,
     joins,
     stages,
+    crashes,
+    serve_tasks,
     security,
     checkpoints,  # Its pickles describe the groups and queues of other features.
     archive,  # Its restore points must contain everything else.

@@ -9,7 +9,7 @@ from pathlib import Path
 from waiting import until
 
 import raftlog
-from tests.stored.fixture import CLUSTER, FOREVER, Manifest, send, values
+from tests.stored.fixture import CLUSTER, FOREVER, LAST_LEVEL_OF_1X, Manifest, send, values
 
 LEVEL = 9
 VERSIONS = {"running": (1, 2), "paused": (1,)}
@@ -59,9 +59,10 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
             (number, "succeeded", COMMAND) for number in numbers
         ]
     # The upgrade from 1.x holds each deployment, because its stored code may use what has been removed.
-    if manifest.level <= 12:
+    if manifest.level <= LAST_LEVEL_OF_1X:
         assert {each.describe().state for each in deployments.values()} == {"held"}
         assert SupervisorClient(CLUSTER).resume_held() == sorted(VERSIONS)
+    assert deployments["running"].describe().state != "held"
     assert deployments["paused"].describe().state == "paused"
 
     send(log, "lines", b"second")

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
+from typing import Any
+
+import pytest
+
 import raftlog
 from tests.stored.fixture import FOREVER, NOON_MS, Manifest, values
 
 LEVEL = 9
+FAILURES_LEVEL = 13
+"""The first level at which a join's dead letter has the time until which it can be retried."""
 type Rows = list[tuple[str, bytes, int, bytes | None]]
 """The topic, the key, the second and the value of each record."""
 
@@ -73,13 +80,51 @@ def send_and_run(log: raftlog.Log, rows: Rows, until: str) -> None:
         each.wait()
 
 
+def combine_unless(value: bytes, left: raftlog.Record, right: raftlog.Record | None) -> bytes:
+    if left.value == value:
+        raise ValueError("the call fails")
+    return combine(left, right)
+
+
+def run_interval(log: raftlog.Log, group: str, function: Any, how: str, until: str, **settings: Any) -> None:
+    join = raftlog.joins.interval(function, before="5s", after="20s", how=how)
+    event_time = raftlog.EventTime("60s")
+    log.process(["left", "right"], group, group, join, event_time=event_time, until=until, **settings).wait()
+
+
 def write(log: raftlog.Log, manifest: Manifest) -> None:
     for topic in ("left", "right", *EXPECTED):
         log.create_topic(topic, config=FOREVER)
     send_and_run(log, PROCESSED, "end")
+    if manifest.level >= FAILURES_LEVEL:
+        write_failures(log)
 
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
     send_and_run(log, CONTINUED, "drain")
     for name, expected in EXPECTED.items():
         assert sorted(values(log, name)) == sorted(expected), name
+    if manifest.level >= FAILURES_LEVEL:
+        check_failures(log)
+
+
+def write_failures(log: raftlog.Log) -> None:
+    """Stop one join at a left record that is due, and let another one make a dead letter of "gold"."""
+    for topic in ("stopped-join", "skipping-join"):
+        log.create_topic(topic, config=FOREVER)
+    function = partial(combine_unless, b"tea")
+    with pytest.raises(raftlog.errors.ProcessingFailed):
+        run_interval(log, "stopped-join", function, "left", "end", retries=0, on_error="raise")
+    function = partial(combine_unless, b"jam")
+    run_interval(log, "skipping-join", function, "inner", "end", dead_letter_on=ValueError)
+
+
+def check_failures(log: raftlog.Log) -> None:
+    run_interval(log, "stopped-join", combine, "left", "drain")
+    assert sorted(values(log, "stopped-join")) == sorted(EXPECTED["left-join"])
+
+    run_interval(log, "skipping-join", combine, "inner", "drain")
+    assert sorted(values(log, "skipping-join")) == [b"fig+iron", b"rye+steel"]
+    assert [letter.value for letter in log.dead_letters("right")] == [b"gold"]
+    (outcome,) = log.retry_dead_letters("right", "all")
+    assert "has passed its time" in outcome.refusal

@@ -20,6 +20,11 @@ ONLY_FOR_LEVEL = 11
 LINKED_RETRIES_LEVEL = 12
 """The first level whose fixture links a failed task to its retry, so that the old id has the new result."""
 PRIVATE_IDS_LEVEL = 12
+CHECKSUMS_LEVEL = 13
+"""The first level whose task ids end in a checksum."""
+UNSET_LEVEL = 13
+"""The first level whose stored settings tell the former defaults from settings that were not passed."""
+FORMER_DEFAULTS = {"retries": 3, "retry_delay": 1}
 DAY_S = 24 * 3600
 _held: list[object] = []
 """Keeps the running task and its queue from the garbage collector until the writer's process ends."""
@@ -55,6 +60,10 @@ def write(log: raftlog.Log, manifest: Manifest) -> None:
         write_videos(log)
     if manifest.level >= PRIVATE_IDS_LEVEL:
         manifest.notes["private task"] = log.queue("uploads", private_ids=True).put(b"private")
+    if manifest.level >= UNSET_LEVEL:
+        for topic, settings in (("explicit", FORMER_DEFAULTS), ("unset", {"time_limit": 60})):
+            log.create_topic(topic)
+            log.queue(topic, **settings).create()
 
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
@@ -70,6 +79,10 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
         with log.queue("uploads", private_ids=True) as uploads:
             assert finish_all(uploads) == [(b"private", 1)]
             assert uploads.result(manifest.notes["private task"]) == b"PRIVATE"
+    if manifest.level >= UNSET_LEVEL:
+        assert log.describe_queue("explicit").settings.items() >= FORMER_DEFAULTS.items()
+        settings = log.describe_queue("unset").settings
+        assert [settings[name] for name in ("retries", "retry_delay", "time_limit")] == [None, None, 60]
 
 
 def write_jobs(log: raftlog.Log, manifest: Manifest) -> None:
@@ -109,6 +122,10 @@ def write_jobs(log: raftlog.Log, manifest: Manifest) -> None:
 def check_jobs(log: raftlog.Log, manifest: Manifest) -> None:
     ids = manifest.notes["jobs"]
     with log.queue("jobs") as jobs:
+        if manifest.level >= CHECKSUMS_LEVEL:
+            without_checksum, _, _ = ids["done"].rpartition("-k")
+            with pytest.raises(raftlog.errors.UnknownTask):
+                jobs.result(without_checksum)
         assert jobs.result(ids["done"]) == b"the result"
         assert jobs.result(ids["no result"]) is None
         with pytest.raises(raftlog.errors.TaskFailed, match="no disk"):

@@ -12,7 +12,7 @@ import pytest
 from waiting import until
 
 import raftlog
-from tests.stored.features import joins, windows
+from tests.stored.features import blocks, joins, windows
 from tests.stored.features.stages import BACKLOG, BOTH_STAGES
 from tests.stored.features.windows import KEYS, LATENESS_S, PROCESSED, send_events
 from tests.stored.fixture import FOREVER, NOON_MS, Manifest, read, values
@@ -72,6 +72,9 @@ def write(log: raftlog.Log, manifest: Manifest) -> None:
     with start_idle(log, None) as work:
         until("the window closes", lambda: work.stats.records_out >= len(KEYS))
 
+    if manifest.level >= blocks.LEVEL:
+        blocks.write(log, manifest)
+
 
 def check(log: raftlog.Log, manifest: Manifest) -> None:
     send_events(log, "sales", LATE + IN_TIME)
@@ -93,6 +96,9 @@ def check(log: raftlog.Log, manifest: Manifest) -> None:
     assert late_seconds(log, "idle") == [58] * len(LATE) * len(KEYS)
     result = {"start": NOON_MS, "end": NOON_MS + 60_000, "value": 1}
     assert windows.results(log, "idle") == {key: [result] for key in KEYS}
+
+    if manifest.level >= blocks.LEVEL:
+        blocks.check(log, manifest)
 
 
 def late_seconds(log: raftlog.Log, group: str) -> list[int]:

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+import numpy as np
 from waiting import until
 
 import raftlog
@@ -17,6 +18,7 @@ from tests.stored.fixture import FOREVER, NOON_MS, Manifest, read, send, values
 
 LEVEL = 8
 TYPES_LEVEL = 9
+TUPLES_LEVEL = 13
 DAY_MS = 24 * 3600 * 1000
 PICKLE = SimpleNamespace(serialize=pickle.dumps, deserialize=pickle.loads)
 JSON_VALUES = {
@@ -44,16 +46,23 @@ TYPED_VALUES = {
     b"Decimal": Decimal("1.10"),
     b"UUID": UUID(int=7),
 }
+TUPLES_AND_NUMPY = {
+    b"tuple": (1, [2, (3,)]),
+    b"numpy": [np.float32(0.5), np.int64(-3), np.uint8(4), np.True_, np.str_("a")],
+}
+ALL_VALUES = JSON_VALUES | TYPED_VALUES | TUPLES_AND_NUMPY
 
 
 def values_of(level: int) -> dict[bytes, Any]:
+    if level >= TUPLES_LEVEL:
+        return ALL_VALUES
     return JSON_VALUES | TYPED_VALUES if level >= TYPES_LEVEL else JSON_VALUES
 
 
 def store_or_show(record: raftlog.Record, state: raftlog.KeyState) -> bytes | None:
     if record.value == b"show":
         return repr(state.value).encode()
-    state.value = None if record.value == b"delete" else (JSON_VALUES | TYPED_VALUES)[record.key]
+    state.value = None if record.value == b"delete" else ALL_VALUES[record.key]
     return None
 
 

@@ -57,6 +57,11 @@ def collected(events: Sequence[Event]) -> list[int]:
     return sorted(event.amount for event in events)
 
 
+def in_time_order(events: Sequence[Event]) -> list[int]:
+    """Return the expected result of ``agg.collect("amount")``."""
+    return [event.amount for event in sorted(events, key=lambda event: event.second)]
+
+
 def all_aggregates() -> dict[str, Any]:
     agg = raftlog.agg
     of_amounts = {name: getattr(agg, name)("amount") for name in ("sum", "mean", "min", "max")}
@@ -114,12 +119,18 @@ PIPELINES = {
     "named-session": Pipeline(
         10, lambda: raftlog.windows.session("20s", all_aggregates()), SESSIONS, aggregated
     ),
-    # From level 11, a window with this many steps is stored as panes. Level 10 stores each of the windows.
+    # Levels 11 and 12 store a window with this many steps as panes. Level 10 stores each of the windows.
     "panes": Pipeline(
         10,
         lambda: raftlog.windows.hopping("200s", "5s", without_distinct(all_aggregates())),
         partial(window_model.fixed, size=200, step=5),
         lambda events: without_distinct(aggregated(events)),
+    ),
+    "collect-hopping": Pipeline(
+        13, lambda: raftlog.windows.hopping("1m", "20s", raftlog.agg.collect("amount")), HOPS, in_time_order
+    ),
+    "collect-session": Pipeline(
+        13, lambda: raftlog.windows.session("20s", raftlog.agg.collect("amount")), SESSIONS, in_time_order
     ),
 }
 EARLY_LEVEL = 9
