@@ -13,10 +13,11 @@ BY_SHOP = regroup("in", key="shop")
 FIRST = {"n": agg.count(), "low": agg.min("x")}
 
 
-def totals(aggregates=FIRST, size="1000d", source=BY_SHOP, **settings):
-    def decode(value):
-        return {"shop": "a", "x": int(value)}
+def decode(value):
+    return {"shop": "a", "x": int(value)}
 
+
+def totals(aggregates=FIRST, size="1000d", source=BY_SHOP, **settings):
     window = tumbling(size, aggregates)
     return stage("g", window, source, event_time=EventTime("1s"), value_deserializer=decode, **settings)
 
@@ -54,7 +55,7 @@ def test_a_deploy_and_its_rollback_name_the_aggregates(site):
 @pytest.mark.slow
 @pytest.mark.parametrize(("topics", "version"), [([None], 1), ([None, "middle"], 2)])
 def test_a_failed_version_that_has_only_regrouped_is_rolled_back(site, topics, version):
-    source = regroup("in", lambda _: [Output(b"1", b"a", topic) for topic in topics])
+    source = regroup("in", lambda _: [Output(b"1", b"a", topic) for topic in topics], value_deserializer=int)
     site.start_traffic()
     assert site.deploy(pipeline(totals(source=source)))[0] == 0
     code, output = site.deploy(pipeline(totals(FIRST | {"top": agg.max("y")}, source=source)))

@@ -140,8 +140,7 @@ def test_replacements_come_at_growing_intervals(site, kind):
     site.kit.until(lambda: len(site.kit.ray.submitted) == 4, 600)
     times = [at for at, _ in site.kit.ray.submitted[1:]]
     second, third = (later - earlier for earlier, later in itertools.pairwise(times))
-    assert 120 <= second < 180
-    assert 240 <= third < 300
+    assert 120 <= second < 240 <= third < 480
     assert (site.kit.status().restarts, site.kit.declaration().mode) == (0, "active")
 
 

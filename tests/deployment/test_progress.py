@@ -83,7 +83,7 @@ def test_a_version_that_hangs_at_its_first_record_is_withdrawn_after_its_timeout
 def test_late_records_do_not_confirm_a_version(site):
     site.start_traffic()
     assert site.deploy(timed(lambda record: record.timestamp_ms))[0] == 0
-    code, output = site.deploy(timed(lambda record: record.timestamp_ms // 1000))
+    code, output = site.deploy(timed(lambda record: record.timestamp_ms - 86_400_000))
     assert (code, site.kit.declaration().current) == (1, 1)
     assert "records of group g were late, and none succeeded" in output
 

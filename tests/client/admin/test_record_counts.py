@@ -66,7 +66,7 @@ def test_data_from_the_first_release_is_counted_by_offsets(tmp_path: Path) -> No
     low.
     """
     manifest = unpack("stopped", tmp_path)
-    with LocalCluster(manifest["brokers"], data_dir=tmp_path) as cluster:
+    with LocalCluster(manifest["brokers"], data_dir=tmp_path, upgrade=True) as cluster:
         log = cluster.log
         for topic in log.topics():
             with log.consumer(topic) as consumer:
