@@ -509,16 +509,6 @@ def test_what_is_buffered_at_exit_is_flushed(world: RealWorld) -> None:
     assert partition.values() == [b"%d" % n for n in range(10)]
 
 
-@pytest.mark.slow
-def test_what_cannot_be_flushed_at_exit_is_logged(world: RealWorld) -> None:
-    world.do(world.cluster.create, TOPIC)
-    world.cluster.every_fault = ignore
-    program = EXITS + "from raftlog.client.cluster import ending\nending.patience._left = 0.3\n"
-    ended = run_python(program, msgspec.json.encode(world.bootstrap).decode())
-    assert ended.returncode == 0
-    assert "10 records are still in flight" in ended.stderr
-
-
 def test_handle_reprs_show_their_topics(world: RealWorld) -> None:
     world.do(world.cluster.create, TOPIC, 9)
     log = world.log

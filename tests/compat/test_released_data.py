@@ -129,7 +129,7 @@ def write_on(log: raftlog.Log, before: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.slow
 def test_records_around_a_malformed_batch_are_readable(tmp_path: Path) -> None:
     manifest = unpack("malformed", tmp_path)
-    with LocalCluster(manifest["brokers"], data_dir=tmp_path) as cluster:
+    with LocalCluster(manifest["brokers"], data_dir=tmp_path, upgrade=True) as cluster:
         log = cluster.log
         with log.consumer("whole") as consumer:
             assert [record.value for record in consumer.records(until="end")] == [

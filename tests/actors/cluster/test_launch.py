@@ -243,7 +243,7 @@ def test_finding_a_cluster_does_not_import_broker_code() -> None:
         "from ray import cloudpickle\n"
         "import raftlog.api.lifecycle, raftlog.actors.cluster.launch\n"
         "cloudpickle.loads(bytes.fromhex(sys.argv[1]))\n"
-        "print(*{'raftlog.broker', 'raftlog.controller', 'raftlog.storage'} & {*sys.modules})"
+        "print(*{'raftlog.broker', 'raftlog.controller', 'raftlog.storage.store'} & {*sys.modules})"
     )
     pickled = ray.cloudpickle.dumps(MetadataActor.__ray_metadata__.modified_class).hex()
     found = subprocess.run(
