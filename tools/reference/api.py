@@ -18,6 +18,7 @@ RETURNED: Final = (
     "raftlog.console.server.Console",
     "raftlog.data.streaming.DatasetStream",
     "raftlog.deployment.status.DeploymentStatus",
+    "raftlog.restoring.results.EmptiedTopic",
     "raftlog.deployment.declaration.Failure",
     "raftlog.client.admin.former_data.FormerDataDescription",
     "raftlog.deployment.status.JobStatus",

@@ -13,7 +13,7 @@ import pytest
 
 import raftlog
 from raftlog.data import streaming
-from raftlog.errors import OffsetOutOfRange, StaleOffsets
+from raftlog.errors import ConfigError, OffsetOutOfRange, StaleOffsets
 from tests.data.data_kit import fill, positions
 
 pytestmark = [pytest.mark.ray, pytest.mark.slow, pytest.mark.usefixtures("ray_data")]
@@ -33,7 +33,7 @@ class Pipeline:
         options = {"until": "end"} | options
         return raftlog.stream(self.name, group=self.name, columns=["value"], log=self.log, **options)
 
-    def run(self, *tables: str | None, materialize: bool = False, **options: Any) -> None:
+    def run(self, *tables: str | None, materialize: bool = False, accept: Any = (), **options: Any) -> None:
         """Write each batch to these tables in order. A None in ``tables`` makes the program die at that
         point.
         """
@@ -44,14 +44,16 @@ class Pipeline:
                 for table in tables:
                     if table is None:
                         raise Died
-                    raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
+                    raftlog.write_parquet(
+                        rows, str(self.folder / table), commit=commit, accept=accept, log=self.log
+                    )
 
-    def run_once(self, *tables: str, materialize: bool = False) -> None:
+    def run_once(self, *tables: str, materialize: bool = False, accept: Any = ()) -> None:
         """Write to these tables with a single ``read_topic`` instead of a stream."""
         ds = raftlog.read_topic(self.name, group=self.name, columns=["value"], log=self.log)
         commit, rows = (self.name, raftlog.offsets_of(ds)), ds.materialize() if materialize else ds
         for table in tables:
-            raftlog.write_parquet(rows, str(self.folder / table), commit=commit, log=self.log)
+            raftlog.write_parquet(rows, str(self.folder / table), commit=commit, accept=accept, log=self.log)
 
     def fill(self, values: range, partitions: int = 2) -> None:
         fill(self.log, self.name, values, partitions)
@@ -103,7 +105,7 @@ def test_one_shot_reads_write_to_a_table_per_day(pipeline: Pipeline) -> None:
     pipeline.fill(range(10, 20))
     pipeline.run_once("all")  # The program dies before it writes Tuesday's table.
     pipeline.fill(range(20, 30))
-    pipeline.run_once("all", "tuesday")
+    pipeline.run_once("all", "tuesday", accept="late-start")
     found = [pipeline.numbers(each) for each in ("all", "monday", "tuesday")]
     assert found == [[*range(30)], [*range(10)], [*range(10, 30)]]
 
@@ -126,20 +128,19 @@ def test_one_of_two_tables_is_rolled_back(pipeline: Pipeline) -> None:
     )
 
 
-def test_recreated_table_starts_at_its_original_offset(
-    pipeline: Pipeline, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_recreated_table_starts_at_its_original_offset(pipeline: Pipeline) -> None:
     pipeline.fill(range(10), partitions=1)
     pipeline.run("a", start=4)
     shutil.rmtree(pipeline.folder / "a")
     pipeline.run("a")
     assert pipeline.numbers("a") == [*range(4, 10)]
     pipeline.fill(range(10, 15), partitions=1)
-    pipeline.run("tomorrow")
+    with pytest.raises(ConfigError, match="accept='late-start'"):
+        pipeline.run("tomorrow")
+    pipeline.run("tomorrow", accept="late-start")
     assert pipeline.numbers("tomorrow") == [*range(10, 15)], (
         "a table with a new name should start at the group's offsets"
     )
-    assert "starts after the beginning of its topic" in caplog.text
 
 
 def test_an_idle_stream_finds_a_rollback(pipeline: Pipeline, monkeypatch: pytest.MonkeyPatch) -> None:

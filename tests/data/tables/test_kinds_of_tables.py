@@ -141,7 +141,7 @@ def test_types_do_not_depend_on_where_batches_end(log: raftlog.Log) -> None:
     options: Any = {"schema": "json", "record_columns": [], "log": log}
     batches = raftlog.stream("borders", group="borders", max_rows=1, until="end", **options)
     whole = raftlog.read_topic("borders", **options).schema()
-    assert [each.schema() for each in batches] == [whole] * 3
+    assert [each.materialize().schema() for each in batches] == [whole] * 3
 
 
 def test_materialized_rows_get_the_same_columns(log: raftlog.Log, tmp_path: Path) -> None:

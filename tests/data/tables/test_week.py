@@ -55,7 +55,14 @@ def die_at(fatal: int) -> None:
 def run_pipeline(log: raftlog.Log, folder: Path) -> None:
     columns = ["key", "partition", "offset", "tombstone"]
     for batch in raftlog.stream(
-        "week", group="week", schema="json", record_columns=columns, max_rows=220, until="end", log=log
+        "week",
+        group="week",
+        schema="json",
+        record_columns=columns,
+        on_error="column",
+        max_rows=220,
+        until="end",
+        log=log,
     ):
         for lake, options in lakes(folder):
             create = None if lake.kind == "parquet" else True

@@ -125,7 +125,7 @@ def test_invalid_tables_and_rows_raise_errors(log: raftlog.Log, catalog: HookedC
     fill(log, "wrong", range(10))
     ds = raftlog.read_topic("wrong", group="wrong", log=log)
     with pytest.raises(ConfigError, match="there is no table"):
-        raftlog.write_iceberg(ds, "shop.nothing", catalog=catalog)
+        raftlog.write_iceberg(ds, "shop.nothing", catalog=catalog, commit=None)
     text = ds.map_batches(lambda batch: {"number": ["a"] * len(batch["value"])})
     text.context.max_errored_blocks = -1  # With this setting, Ray would silently skip failed blocks.
     commit = ("wrong", raftlog.offsets_of(ds))
