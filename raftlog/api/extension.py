@@ -32,6 +32,7 @@ from raftlog.client.cluster.outages import ENDLESS_DELIVERY, inherits_deadline, 
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.cluster.producer_id_pool import Identity
 from raftlog.client.cluster.retry import Backoff, retry
+from raftlog.client.cluster.waiting import result_of
 from raftlog.client.consumer.assigned_partition import (
     Aborted,
     AssignedPartition,
@@ -95,6 +96,7 @@ __all__ = [  # noqa: RUF022 - by subject
     # connections and metadata
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
+    "result_of",
     "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S", "ELECTION_WAIT_S",
     "ENDLESS_DELIVERY", "inherits_deadline", "is_outage", "no_deadline",
     # offsets and groups

@@ -16,7 +16,7 @@ from random import Random
 from time import monotonic
 from typing import Any, Final, NamedTuple
 
-from raftlog.api.extension import Backoff, io_thread, retry
+from raftlog.api.extension import Backoff, io_thread, result_of, retry
 from raftlog.archive.bucket import Bucket, missing_object_error
 from raftlog.archive.cuts import ObjectRange
 from raftlog.archive.open_bucket import open_bucket
@@ -253,7 +253,7 @@ def _prefetch[T](coroutines: Iterable[Coroutine[Any, Any, T]]) -> Iterator[T]:
 
 
 def _pop_first_result[T](pending: deque[Future[T]]) -> T:
-    result = pending[0].result()
+    result = result_of(pending[0])
     pending.popleft()
     return result
 

@@ -8,6 +8,7 @@ years.
 import asyncio
 import threading
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 from typing import TypeAlias
 
@@ -65,6 +66,15 @@ def block_until(register: Register, timeout: float | None) -> bool:
         if not was_called:
             unregister()
     return was_called
+
+
+def result_of[T](future: Future[T]) -> T:
+    """Return ``future.result()``. Unlike that method, this wait can be interrupted by ``ray.cancel``."""
+    latch = threading.Lock()
+    latch.acquire()
+    future.add_done_callback(lambda _: latch.release())
+    acquire_within(latch, None)
+    return future.result()
 
 
 async def wait_until(register: Register, timeout: float | None) -> bool:
