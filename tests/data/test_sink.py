@@ -135,7 +135,7 @@ def test_an_error_leaves_nothing_behind(log: raftlog.Log) -> None:
     with pytest.raises(Exception, match="seventy-seven"):
         copy(failing, "failing-out", log, "failures")
     with pytest.raises(InvalidRecord, match="value must be bytes"):
-        raftlog.write_topic(ds, "failing-out", value="offset", log=log)
+        raftlog.write_topic(ds, "failing-out", value="offset", commit=None, log=log)
     assert numbers(log, "failing-out", isolation="read_uncommitted") == []
     assert positions(log, "failures", [("failing", 0)]) == {}
     copy(ds, "failing-out", log, "failures")

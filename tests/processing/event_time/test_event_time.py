@@ -267,8 +267,8 @@ def test_a_run_that_ends_without_upstream_watermarks_warns(stages, caplog, first
         stages.write(at(0, 5000), partition=partition)
     stages.process(regroup, names=FIRST, event_time=first)
     stages.process(COUNT, names=SECOND, event_time=UPSTREAM)
-    expected = [] if holder is None else [True]
-    assert [f"no watermark has come from {holder}:" in each for each in caplog.messages] == expected
+    (message,) = caplog.messages
+    assert ("windows open" if holder is None else f"no watermark has come from {holder}:") in message
 
 
 # -- drains --------------------------------------------------------------------------------------------------
