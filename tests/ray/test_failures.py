@@ -122,7 +122,7 @@ def test_producing_and_consuming_continue_without_the_metadata_actor(
 def test_the_metadata_actor_comes_back_by_itself(log: raftlog.Log, cluster_name: str) -> None:
     """After a SIGKILL, Ray restarts the metadata actor, and the new process restarts failed brokers."""
     actor = metadata_actor(cluster_name)
-    pid = ray.get(actor.pid.remote(), timeout=PATIENCE_S)
+    pid = ray.get(actor.__ray_call__.remote(lambda _: os.getpid()), timeout=PATIENCE_S)
     os.kill(pid, signal.SIGKILL)
     log.create_topic("came-back", partitions=1)
     leader = leader_of(log, "came-back")

@@ -78,6 +78,7 @@ class Accumulator:
             timer.
         wake: Makes the loop call :meth:`begin_turn`. It is called from any thread, about once per sender
             pass.
+        has_explicit_linger: Whether the program has set ``linger_ms``.
     """
 
     def __init__(
@@ -87,8 +88,10 @@ class Accumulator:
         buffer_bytes: int,
         batch_bytes: int,
         wake: Callable[[], None],
+        has_explicit_linger: bool = False,
     ) -> None:
         self._loop = loop
+        self._has_explicit_linger = has_explicit_linger
         self._batch_bytes = batch_bytes
         self.buffer_bytes = buffer_bytes
         self._limit_bytes = buffer_bytes
@@ -645,6 +648,7 @@ class Accumulator:
         batch.builder = builder
         batch.generation = self.line.generation
         batch.hurry = partial(self.hurry, batch)
+        batch.is_hurried_by_ref = not self._has_explicit_linger
         self._arrived.append(batch)
         self._unresolved[batch] = self._lingering[batch] = None
         self._mark_changed(queue)

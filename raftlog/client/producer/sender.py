@@ -125,7 +125,11 @@ class Sender:
         self._advance = self._advance_unacknowledged if identities is None else self._advance_window
         self._outbox = ProduceRequests(None if identities is None else self._handle_response)
         self.accumulator = Accumulator(
-            loop, buffer_bytes=buffer_bytes, batch_bytes=batch_bytes, wake=lambda: call_soon(self._run_turn)
+            loop,
+            buffer_bytes=buffer_bytes,
+            batch_bytes=batch_bytes,
+            wake=lambda: call_soon(self._run_turn),
+            has_explicit_linger=linger_s is not None,
         )
 
         self.failed = FailedBatches()

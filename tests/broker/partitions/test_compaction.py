@@ -90,7 +90,7 @@ def test_compaction_survives_the_loss_of_the_only_replica_with_the_named_volumes
     former = host.leader_id
     assert former is not None
     for replica in map(host.replica, host.followers()):
-        replica.compaction._transfer.fetch = never  # type: ignore[method-assign]
+        replica.compaction.files.transfer.fetch = never  # type: ignore[method-assign]
     named = host.leader.machine.volumes
     host.put(20)
     host.wait(lambda: all(host.replica(each).machine.volumes != named for each in host.cluster.brokers))
@@ -112,7 +112,7 @@ def test_compaction_survives_damage_to_the_only_replica_with_the_named_volumes()
     peers, and those requests must not prevent the peers from compacting their own data.
     """
     host = Compacted(10)
-    transfers = [host.replica(each).compaction._transfer for each in host.followers()]
+    transfers = [host.replica(each).compaction.files.transfer for each in host.followers()]
     for transfer in transfers:
         transfer.fetch = never  # type: ignore[method-assign]
     damaged, former = host.leader, host.leader_id
@@ -325,7 +325,7 @@ def test_a_damaged_log_is_restored_from_peers_that_have_compacted_it() -> None:
     host = Compacted(8)
     host.put(5)
     victim = host.followers()[0]
-    host.replica(victim).compaction._transfer.fetch = never  # type: ignore[method-assign]
+    host.replica(victim).compaction.files.transfer.fetch = never  # type: ignore[method-assign]
     host.put(20)
     others = [each for each in host.cluster.brokers if each != victim]
     host.wait(lambda: all(host.replica(each).node.first_index > 150 for each in others))

@@ -6,6 +6,7 @@ import asyncio
 import weakref
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
@@ -111,6 +112,23 @@ def test_by_default_a_record_after_a_pause_is_sent_at_once_and_later_ones_in_rou
                 began = world.loop.time()
                 await (await producer.send(TOPIC, b"awaited"))
                 assert world.loop.time() - began < 0.01
+
+    world.run(work())
+
+
+@pytest.mark.parametrize("linger_ms", [None, 1000])
+def test_a_ref_sends_its_record_at_once_unless_linger_is_set(world: SimWorld, monkeypatch, linger_ms) -> None:
+    world.cluster.create(TOPIC)
+    refs = Mock(ref=lambda when_done, *_, **__: when_done(lambda: None))
+    monkeypatch.setattr("raftlog.client.producer.delivery.ref_factory", refs)
+
+    async def work() -> None:
+        async with world.log() as log, log.producer(linger_ms=linger_ms) as producer:
+            await (await producer.send(TOPIC, b"warm up"))
+            delivery = await producer.send(TOPIC, b"in the next round")
+            delivery.ref  # noqa: B018
+            await asyncio.sleep(0.01)
+            assert delivery.done() is (linger_ms is None)
 
     world.run(work())
 

@@ -268,7 +268,7 @@ def test_a_run_that_ends_without_upstream_watermarks_warns(stages, caplog, first
     stages.process(regroup, names=FIRST, event_time=first)
     stages.process(COUNT, names=SECOND, event_time=UPSTREAM)
     (message,) = caplog.messages
-    assert ("windows open" if holder is None else f"no watermark has come from {holder}:") in message
+    assert ("window open" if holder is None else f"no watermark has come from {holder}:") in message
 
 
 # -- drains --------------------------------------------------------------------------------------------------
