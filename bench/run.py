@@ -121,7 +121,7 @@ PARTS: Final = {
     "peers": Part("peers.py", "--rounds 1 --records 10000", ("quixstreams", "bytewax"), libraries=(QUIX,)),
     "operators": Part("operators.py kinds --rounds 1", "--records 2000 --seconds 0.5", limit_s=1800),
     "million-keys": Part("operators.py million-keys --rounds 1", "--records 5000"),
-    "paths": Part("paths.py", "--rounds 1 --scale 0.05", ("ray",), limit_s=3600),
+    "paths": Part("paths.py --rounds 1", "--scale 0.05", ("ray",), limit_s=3600),
     "live": Part("live.py", "--rounds 1 --records 8000 --seconds 1 --pipelines 1", ("ray",)),
     "state": Part(
         "state.py --rounds 3 --records 100000",
