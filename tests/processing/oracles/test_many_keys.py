@@ -8,11 +8,14 @@ import json
 import pytest
 
 from raftlog import EventTime, agg, regroup, windows
+from raftlog.processing.transaction_budget import DEFERRED_BYTES_MAX
 from raftlog.testing import LocalCluster
 
 KEYS = 300_000
-TRANSACTION_BYTES_MAX = 10_000_000
-"""The keys alone have 19 MB, so neither the whole state nor all results fit into such a transaction."""
+TRANSACTION_BYTES_MAX = DEFERRED_BYTES_MAX + 7_000_000
+"""A transaction ends with the batch that exceeds its budget, and that batch may also cause merges. The keys
+alone have 19 MB, so neither the whole state nor all results fit into such a transaction.
+"""
 
 
 def key_of(number):
