@@ -51,6 +51,14 @@ def test_a_float32_is_written_with_its_fewest_digits():
     assert json.loads(bytes(text)) == [float(str(number)) for number in singles]
 
 
+@pytest.mark.parametrize("dtype", [*"bBhHiIlLqQfd", ">f4", ">i8"])
+def test_a_matrix_is_written_whatever_its_layout(dtype):
+    matrix = np.arange(12).reshape(3, 4).astype(dtype)
+    unaligned = np.frombuffer(b"x" + matrix.tobytes(), dtype, offset=1).reshape(3, 4)
+    for view in (matrix, matrix.T, matrix[::-1, ::2], matrix[:, :0], matrix[:0], unaligned):
+        assert repr([json.loads(bytes(row)) for row in json_rows(view)]) == repr(view.tolist())
+
+
 @pytest.mark.parametrize("dtype", ["float32", "float64"])
 @pytest.mark.parametrize("form", [np.asarray, list])
 @pytest.mark.parametrize(
