@@ -156,25 +156,24 @@ def encode(value: Any, *, is_typed: bool = False) -> bytes:
     except (TypeError, ValueError) as error:
         raise _error_with_field_path(error, value, encode_finite) from error
 
-    # This search comes last, because the encoder has then ruled out a value that contains itself.
-    if may_hold_bytes and not is_typed and _has_binary_marker(value):
-        try:
-            _check_no_bytes(value)
-        except TypeError as error:
-            raise _error_with_field_path(error, value, _check_no_bytes) from None
-    return data
+    # The search for bytes comes last, because the encoder has then ruled out a value that contains itself.
+    if not may_hold_bytes or is_typed:
+        return data
 
-
-def _has_binary_marker(value: Any) -> bool:
-    """Return whether the value may have bytes. This is much faster than searching it in Python.
-
-    MessagePack begins bytes with one of three markers. They also occur by chance, in numbers and in text.
-    """
+    # MessagePack begins bytes with one of three markers, and is much faster than a search in Python. The
+    # markers also occur by chance, in numbers and in text.
     try:
         packed = _pack_known_types(value)
+        if 0xC4 not in packed and 0xC5 not in packed and 0xC6 not in packed:
+            return data
     except OverflowError:  # MessagePack has no integers beyond 64 bits.
-        return True
-    return 0xC4 in packed or 0xC5 in packed or 0xC6 in packed
+        pass
+
+    try:
+        _check_no_bytes(value)
+    except TypeError as error:
+        raise _error_with_field_path(error, value, _check_no_bytes) from None
+    return data
 
 
 def _check_no_bytes(value: Any) -> None:
