@@ -311,8 +311,8 @@ def _running_pipeline(run: Run) -> Iterator[Any]:
 
 
 def pipeline_live(run: Run) -> None:
-    """Send 20 clicks a second to the README's pipeline."""
-    some = clicks(40)
+    """Send 20 clicks a second to the README's pipeline, for so long that one more commit matters little."""
+    some = clicks(200)
     with _running_pipeline(run) as work:
         with run.measure(len(some)):
             send_clicks(run.log, "clicks", steadily(some, 20))
