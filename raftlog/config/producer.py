@@ -50,7 +50,7 @@ class ProducerConfig(Settings):
     """
     linger_ms: Annotated[int, Field(ge=0, le=60_000)] | None = None
     """How long a batch that is not full waits for more records. Unless this is set, the first record after a
-    pause is sent at once, and later ones in rounds that are 20 ms apart, or when their ref is taken. A batch
+    pause is sent at once, and later ones in rounds that are 25 ms apart, or when their ref is taken. A batch
     never waits if a caller is waiting for its result or for room in the buffer.
     """
     batch_bytes: BatchBytes = 256 * KIB

@@ -55,7 +55,7 @@ from raftlog.record.batch import Compression
 
 log = logging.getLogger("raftlog.client")
 
-ROUND_S: Final = 0.02
+ROUND_S: Final = 0.025
 """How often a steady producer sends by default. The brokers pay mostly for each request, not for its size."""
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """The limit on a connection's unsent bytes. With acks=0 there are no responses, so this is the only

@@ -106,7 +106,7 @@ def test_by_default_a_record_after_a_pause_is_sent_at_once_and_later_ones_in_rou
                 for value in numbered(200):
                     await producer.send(TOPIC, value)
                     await asyncio.sleep(0.001)
-                assert world.cluster.count(ProduceRequest) == before + 11
+                assert world.cluster.count(ProduceRequest) == before + 9
 
                 await producer.send(TOPIC, b"awaited")
                 began = world.loop.time()
