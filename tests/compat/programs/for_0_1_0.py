@@ -55,9 +55,13 @@ def tasks(log: raftlog.Log) -> None:
             with task:
                 task.result = task.value.upper()
         assert queue.result(task_id) == b"CAT.MP4"
-    for given in ("first", "second"):
-        with log.run("nightly") as run:
-            assert run.step("name", lambda text=given: text.upper()) == "FIRST"
+    assert upper_once(log, "first") == "FIRST"
+    assert upper_once(log, "second") == "FIRST"
+
+
+def upper_once(log: raftlog.Log, text: str) -> str:
+    with log.run("nightly") as run:
+        return run.step("name", lambda: text.upper())
 
 
 def tables(log: raftlog.Log) -> None:
