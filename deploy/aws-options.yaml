@@ -1,4 +1,4 @@
-# raftlog's options for deploy/aws.yaml. docs/operate/machines.md lists all entries. To apply a change to a running cluster:
+# raftlog's options for deploy/aws.yaml. docs/operate/machines.md describes this file. To apply a change to a running cluster:
 #
 #     ray up --no-restart deploy/aws.yaml           # copies this file to the head
 #     ray exec deploy/aws.yaml 'raftlog restart'    # restarts the brokers one at a time

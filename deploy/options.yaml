@@ -1,4 +1,4 @@
-# raftlog's options for cluster.yaml. docs/operate/machines.md lists all entries. To apply a change to a running cluster:
+# raftlog's options for cluster.yaml. docs/operate/machines.md describes this file. To apply a change to a running cluster:
 #
 #     ray up cluster.yaml    # copies this file to the machines
 #     raftlog restart        # on the head; restarts the brokers one at a time
