@@ -123,7 +123,8 @@ def install_programs() -> None:
         if not PYTHON.exists():
             with creating(PYTHON, f"Python {PYTHON_VERSION}, for the images") as draft:
                 prefix = ["--relocate-prefix", "/home/ray/anaconda3"]
-                _micromamba(draft, *prefix, f"python={PYTHON_VERSION}", "pip")
+                # Without python-gil, micromamba may choose a free-threaded build, for which Ray has no wheel.
+                _micromamba(draft, *prefix, f"python={PYTHON_VERSION}", "python-gil", "pip")
         if not KAFKA_CLIENT.exists():
             with creating(KAFKA_CLIENT, "the Kafka client") as draft:
                 uv = Path(sys.executable).with_name("uv")
