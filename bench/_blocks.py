@@ -462,7 +462,7 @@ def models(figures: Figures) -> str:
         f"Ray Data's `map_batches` embeds {theirs}, and computes the same vectors.",
         f"**Utilization.** A worker with a backlog spends {busy:.0%} of its time inside a model that takes "
         "50 ms for each batch.",
-        "**Added latency.** At 50 records a second, the median time from sending a record to reading its "
+        "**Added latency.** At 50 records a second, the median time from reading a record to reading its "
         f"result is {added_ms} ms, plus the 5 ms that the model itself takes.",
         "**Calls to a service.** An `async` function that waits 100 ms, with `threads=128`, handles "
         f"{number(figures['waits']['records_per_s'])} records a second. Without any overhead, 128 "

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
 from _ray import new_topic, own_cluster, wait_until
 from _records import orders
 from _report import arguments, show, spread, write
@@ -142,7 +143,10 @@ def main() -> None:
         with programs.start("kafka.tools.StorageTool", "format", "-t", "A" * 22, "-c", file) as formatting:
             formatting.wait()
         with programs.start("kafka.Kafka", file), own_cluster(kafka_port=free_ports(1)[0]) as log:
-            (handle := folder / "log.pickle").write_bytes(pickle.dumps(log))
+            # A pickle of a Log that was found through Ray lacks the secret. The copier cannot get that from
+            # Ray, whose import would count towards its memory, so it connects directly.
+            direct = Log(msgspec.structs.replace(log.bootstrap, transport=None))
+            (handle := folder / "log.pickle").write_bytes(pickle.dumps(direct))
             servers = {"kafka.bootstrap.servers": kafka, "raftlog.bootstrap.servers": log.kafka_servers}
             # The heap is that of Kafka's script connect-mirror-maker.sh.
             java = [

@@ -178,7 +178,8 @@ def raftlog_cluster() -> Iterator[tuple[Log, Queue]]:
 
     def count_results() -> int:
         try:
-            return sum(each.records for each in log.describe_topic(f"{QUEUE}.results").partitions)
+            # The count is None until a partition of the new topic has a leader.
+            return sum(each.records or 0 for each in log.describe_topic(f"{QUEUE}.results").partitions)
         except UnknownTopic:  # it comes with the first one
             return 0
 

@@ -1,8 +1,8 @@
 """Measures the memory and processor time of brokers on Ray, at rest and under steady loads.
 
 A producer with default settings writes keyed JSON orders to six partitions at a fixed rate, and one consumer
-reads along. The producer hands over the records that are due every 5 ms, so that the brokers receive
-batches like those of a program that calls ``send``.
+reads along. ``send_batch`` never lingers, so the producer calls it once in each of its rounds. The brokers
+then receive batches like those of a program that calls ``send``.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from throughput import PARTITIONS, time_reading
 
 from raftlog import Log
 from raftlog.actors.cluster.discovery import metadata_actor
+from raftlog.client.producer.sender import ROUND_S
 
 RATES_MB_PER_S: Final = (1, 10, 50)
-TICK_S: Final = 0.005
 SETTLE_S: Final = 3.0
 DISTINCT_RECORDS: Final = 50_000
 
@@ -34,7 +34,7 @@ def send_steadily(log: Log, topic: str, records: Records, count: int, seconds: f
     with log.producer() as producer:
         sent, began = 0, time.perf_counter()
         while sent < count:
-            time.sleep(TICK_S - (time.perf_counter() - began) % TICK_S)
+            time.sleep(ROUND_S - (time.perf_counter() - began) % ROUND_S)
             due = min(count, int(count * (time.perf_counter() - began) / seconds))
             while sent < due:
                 first = sent % DISTINCT_RECORDS
