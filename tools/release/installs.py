@@ -81,8 +81,10 @@ def _run_row(python: str, source: str) -> None:
     _check_no_ray()
     commit = run("git", "rev-parse", f"{LAST_RELEASE}^{{commit}}" if source == "upgrade" else "HEAD")
     given = {"wheel": str(wheel()), "sdist": str(sdist())}.get(source, f"git+{ROOT.as_uri()}@{commit}")
+    # /tmp is in memory on many systems, and raftlog creates no cluster in a default directory there.
+    parent = os.environ.get("TMPDIR") or "/var/tmp"
     # The prefix is short because the length of Unix socket paths is limited.
-    with tempfile.TemporaryDirectory(prefix="rl-", ignore_cleanup_errors=True) as name:
+    with tempfile.TemporaryDirectory(prefix="rl-", dir=parent, ignore_cleanup_errors=True) as name:
         user = _UserEnvironment(Path(name), python, given)
         if source == "upgrade":
             _upgrade(user)
