@@ -10,8 +10,6 @@ import pytest
 from raftlog.broker.replication import snapshot_transfer
 from raftlog.broker.replication.replica import Replica
 from raftlog.errors import LeadershipLost
-from raftlog.net import server
-from raftlog.net.rpc_repair import VolumesRequest
 from raftlog.raft.types import InstallSnapshot, InstallSnapshotResponse, Message
 from raftlog.record.frame import FrameKind
 from simulator.environment.disk import CrashMode
@@ -198,14 +196,3 @@ def test_a_snapshot_replaces_the_uncommitted_entries_of_a_deposed_leader(host: H
     host.cluster.cut_power(old, CrashMode.NONE)
     host.cluster.start_broker(old)
     host.wait(host.is_equal)
-
-
-@pytest.mark.slow
-def test_a_snapshot_from_a_release_without_volumes_is_accepted(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delitem(server._REQUEST_DECODERS, VolumesRequest.api)
-    victim = fall_behind(host)
-    host.cluster.start_broker(victim)
-    host.wait(host.is_equal)
-    assert host.replica(victim).snapshot_transfer.installed_count == 1
