@@ -444,7 +444,7 @@ def test_changing_a_filter_restarts_a_running_search_or_live_view(pages: Pages, 
     pages.find("[name=key]").send_keys("k3", Keys.ENTER)
     pages.until(lambda: "key=k3" in pages.driver.current_url)
     pages.wait_for("--key k3", ".shell")
-    assert "Live" in pages.text(".found")
+    pages.wait_for("Live", ".found")
 
 
 @pytest.mark.slow

@@ -76,7 +76,8 @@ def test_runs_give_the_same_records_dead_letters_and_watermarks(seed, monkeypatc
     assert 0 < copy.call_count < 100
     assert rows.called
     monkeypatch.setattr(function, "copy_run", lambda *_: False)
-    monkeypatch.setattr(sending, "_timed_rows", lambda _: None)
+    monkeypatch.setattr(sending, "_plain_rows", lambda _: None)
+    monkeypatch.setattr(sending, "_rows_of", lambda _: None)
     assert in_runs == regrouped(seed)
 
 
