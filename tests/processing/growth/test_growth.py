@@ -331,12 +331,14 @@ def test_a_frozen_worker_does_not_send_a_retried_record_to_an_old_partition(
             raise ValueError("not yet")
         return record.value
 
-    async def freeze_once(producer: Any, sink: Any, items: Any, send: Any = process_loop.send_outputs) -> Any:
+    async def freeze_once(
+        producer: Any, sink: Any, items: Any, send: Any = process_loop.send_outputs, **options: Any
+    ) -> Any:
         if sink == INTERNAL and not frozen:
             frozen.append(True)
             world.loop.pause("old")
             await asyncio.sleep(0)
-        return await send(producer, sink, items)
+        return await send(producer, sink, items, **options)
 
     def names(partitions: int | None) -> Any:
         return regroup("in", copy, partitions=partitions), "out", "g"
