@@ -26,6 +26,7 @@ from raftlog.client.cluster.cluster_client import (
     partition_of,
 )
 from raftlog.client.cluster.coordinators import GROUPS_TOPIC, TRANSACTIONS_TOPIC
+from raftlog.client.cluster.inbox import wait_within
 from raftlog.client.cluster.io_thread import io_thread
 from raftlog.client.cluster.metadata_cache import PartitionView, TopicView
 from raftlog.client.cluster.outages import ENDLESS_DELIVERY, inherits_deadline, is_outage, no_deadline
@@ -97,6 +98,7 @@ __all__ = [  # noqa: RUF022 - by subject
     "client_of", "cluster_of", "connect", "io_thread", "Bootstrap", "ClusterClient", "ProcessClient",
     "RpcConnection", "PartitionView", "TopicView", "partition_of", "Backoff", "retry", "ignore_exception",
     "result_of",
+    "wait_within",
     "LOOKUP_TIMEOUT_S", "UNKNOWN_TOPIC_GRACE_S", "ELECTION_WAIT_S",
     "ENDLESS_DELIVERY", "inherits_deadline", "is_outage", "no_deadline",
     # offsets and groups

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final, Self
 from aiohttp import web
 
 from raftlog import aio
+from raftlog.api.extension import wait_within
 from raftlog.client.admin.deployment_reader import reader_for
 from raftlog.console import (
     access,
@@ -141,7 +142,7 @@ class Console:
 
     def wait(self) -> None:
         """Wait until the console is closed."""
-        self._ended_event.wait()
+        wait_within(self._ended_event.wait, None)
 
     def close(self) -> None:
         """Stop the server. Calling this method again has no effect."""

@@ -16,7 +16,7 @@ from queue import SimpleQueue
 from typing import Any, Protocol, TypeVar
 
 from raftlog.client.cluster.io_thread import IoThread
-from raftlog.client.cluster.waiting import Deadline, Waiters, block_until
+from raftlog.client.cluster.waiting import Deadline, Waiters, block_until, result_of
 from raftlog.client.work.dead_letters import format_error
 from raftlog.client.work.runner import (
     LoopThread,
@@ -83,16 +83,16 @@ class _FirstThread:
 
     def construct(self, kind: Callable[[], Any]) -> Any:
         """Start the thread, and return the instance that it has constructed, or a ``Raised``."""
-        outcome: SimpleQueue[Any] = SimpleQueue()
+        outcome: concurrent.futures.Future[Any] = concurrent.futures.Future()
         next_job = self._next_job = SimpleQueue()
 
         def construct_and_continue() -> None:
-            outcome.put(call_guarded(construct_on_worker_thread, kind))
+            outcome.set_result(call_guarded(construct_on_worker_thread, kind))
             if (job := next_job.get()) is not None:
                 job()
 
         start_thread(self._name, contextvars.copy_context().run, construct_and_continue)
-        return outcome.get()
+        return result_of(outcome)
 
     def run(self, job: Callable[[], None]) -> None:
         """Give the thread its last job, and return without waiting for it."""
@@ -185,7 +185,7 @@ class WorkThreads(WorkLoop[Iterator[Task]]):
         or to an event loop, such as a connection to SQLite.
         """
         if inspect.iscoroutinefunction(kind.__call__):
-            return self._coroutines.submit(partial(construct, kind)).result()
+            return result_of(self._coroutines.submit(partial(construct, kind)))
 
         instance = self._first_thread.construct(kind)
         if type(instance) is Raised:
@@ -305,9 +305,9 @@ class WorkThreads(WorkLoop[Iterator[Task]]):
         work = running.call(self._fn.call, task)
         if work is not None:
             with suppress(concurrent.futures.CancelledError):
-                self._coroutines.submit(partial(running.watch, task, work)).result()
+                result_of(self._coroutines.submit(partial(running.watch, task, work)))
 
     async def _renew(self) -> BaseException | None:
         if self._fn.is_async:
-            return self._coroutines.submit(self._fn.renew_async).result()
+            return result_of(self._coroutines.submit(self._fn.renew_async))
         return self._fn.renew()

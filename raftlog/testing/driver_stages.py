@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
+from raftlog.client.cluster.waiting import result_of
 from raftlog.client.producer.headers import check_headers
 from raftlog.client.producer.routes import DEFAULT_MESSAGE_BYTES_MAX
 from raftlog.client.work.runner import LoopThread, Raised
@@ -129,9 +130,9 @@ class PlainStage:
     def _awaited(self, returned: Any) -> Any:
         """Finish the call of an ``async`` function. The test may have an event loop of its own."""
         if inspect.isasyncgen(returned):
-            return self._loop.submit(lambda: collect_yielded(lambda _: returned, None)).result()
+            return result_of(self._loop.submit(lambda: collect_yielded(lambda _: returned, None)))
         if inspect.iscoroutine(returned) and is_async(self._function):
-            return self._loop.submit(lambda: returned).result()
+            return result_of(self._loop.submit(lambda: returned))
         return returned
 
     def __del__(self) -> None:

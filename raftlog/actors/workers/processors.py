@@ -20,6 +20,7 @@ from raftlog.actors.ray_connection import attach_or_start_ray
 from raftlog.actors.uv_hook import check_workers_can_start
 from raftlog.actors.workers.worker_actor import ActorWorker, WorkerLog
 from raftlog.client.admin.kept_offsets import keep_offsets
+from raftlog.client.cluster.waiting import wait_until_done
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
@@ -150,7 +151,7 @@ class ActorProcessing(Processing):
 
     def has_ended(self, timeout: float | None) -> bool:
         """Wait up to ``timeout`` seconds for all workers to end, and return whether they have."""
-        concurrent.futures.wait([self._ended], timeout)
+        wait_until_done(self._ended, timeout)
         return self._ended.done()
 
     def request_stop(self) -> None:
@@ -159,12 +160,12 @@ class ActorProcessing(Processing):
 
     def _wait(self, timeout: float | None) -> ProcessStats:
         with showing_progress(self._work, self._supervisor.stats, self._supervisor.meter):
-            concurrent.futures.wait([self._ended], timeout)
+            wait_until_done(self._ended, timeout)
         return gated_outcome(self._supervisor.gated, self._run, timeout, expects_end=self._work.until_end)
 
     def _stop(self, timeout: float | None) -> ProcessStats:
         self._call_soon(self._supervisor.stop)
-        concurrent.futures.wait([self._ended], timeout)
+        wait_until_done(self._ended, timeout)
         try:
             return gated_outcome(self._supervisor.gated, self._run, timeout)
         except RequestTimeout:
@@ -174,4 +175,4 @@ class ActorProcessing(Processing):
     def _end(self) -> None:
         """Kill the workers immediately. See :class:`raftlog.client.cluster.process_client.Closable`."""
         self._call_soon(self._run.cancel)
-        concurrent.futures.wait([self._ended], GRACE_S)
+        wait_until_done(self._ended, GRACE_S)

@@ -101,7 +101,7 @@ class Inbox:
         latch = threading.Lock()
         latch.acquire()
         self.put(latch.release)
-        if not acquire_within(latch, timeout_s):
+        if not wait_within(latch.acquire, timeout_s):
             raise RequestTimeout(
                 f"raftlog's event loop has not responded for {timeout_s:g} s: a callback may be blocking it"
             )
@@ -136,18 +136,23 @@ def is_running(loop: asyncio.AbstractEventLoop) -> bool:
         return False
 
 
-def acquire_within(latch: threading.Lock, timeout: float | None) -> bool:
-    """Block until another thread releases the latch. Return False if ``timeout`` seconds pass first."""
+def wait_within(wait: Callable[..., bool], timeout: float | None) -> bool:
+    """Block in ``wait`` until that returns True. Return False if ``timeout`` seconds pass first.
+
+    Args:
+        wait: A function with the argument ``timeout``, such as a lock's ``acquire`` or an event's ``wait``.
+    """
     left_s = threading.TIMEOUT_MAX if timeout is None else min(max(timeout, 0.0), threading.TIMEOUT_MAX)
 
     # Python runs signal handlers on the main thread, but a signal does not wake that thread if the kernel
     # gives it to another one, or if it arrives just before the wait begins. Without these wakeups, a worker
-    # would then ignore its SIGTERM for ever.
+    # would then ignore its SIGTERM for ever. Once polars is imported, even Ctrl-C does not end a wait that
+    # has no timeout, because the kernel restarts it.
     while left_s > SIGNAL_CHECK_S:
-        if latch.acquire(timeout=SIGNAL_CHECK_S):
+        if wait(timeout=SIGNAL_CHECK_S):
             return True
         left_s -= SIGNAL_CHECK_S
         if threading.get_ident() != threading.main_thread().ident:
             break
 
-    return latch.acquire(timeout=left_s)
+    return wait(timeout=left_s)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Generic, TypeVar
 
 from raftlog.client.cluster import ending
-from raftlog.client.cluster.inbox import acquire_within
+from raftlog.client.cluster.inbox import wait_within
 from raftlog.client.cluster.user_calls import note_call
 from raftlog.errors import Closed, ConfigError, RaftlogError, UseAfterFork
 
@@ -107,10 +107,10 @@ class IoThread:
         running = _Call(work)
         try:
             self.loop.call_soon_threadsafe(running.start)
-            if acquire_within(running.ended, timeout):
+            if wait_within(running.ended.acquire, timeout):
                 return running.result()
             while extend is not None and (more_s := extend()) > 0:
-                if acquire_within(running.ended, more_s):
+                if wait_within(running.ended.acquire, more_s):
                     return running.result()
         except BaseException:  # such as Ctrl-C; re-raised below
             # If the interrupt came before ``start`` was scheduled, the coroutine will never run. It is then

@@ -8,11 +8,11 @@ years.
 import asyncio
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from functools import partial
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from raftlog.client.cluster.inbox import acquire_within
+from raftlog.client.cluster.inbox import wait_within
 from raftlog.util.clock import monotonic
 from raftlog.util.futures import resolve
 
@@ -61,7 +61,7 @@ def block_until(register: Register, timeout: float | None) -> bool:
     unregister = register(latch.release)
     was_called = False
     try:
-        was_called = acquire_within(latch, timeout)
+        was_called = wait_within(latch.acquire, timeout)
     finally:
         if not was_called:
             unregister()
@@ -73,8 +73,13 @@ def result_of[T](future: Future[T]) -> T:
     latch = threading.Lock()
     latch.acquire()
     future.add_done_callback(lambda _: latch.release())
-    acquire_within(latch, None)
+    wait_within(latch.acquire, None)
     return future.result()
+
+
+def wait_until_done(future: Future[Any], timeout: float | None) -> None:
+    """Block until the future is done, or for ``timeout`` seconds. Signals are handled meanwhile."""
+    wait_within(lambda timeout: bool(wait([future], timeout).done), timeout)
 
 
 async def wait_until(register: Register, timeout: float | None) -> bool:

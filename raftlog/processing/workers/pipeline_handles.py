@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, Protocol
 
 from raftlog.client.cluster.cluster_client import ClusterClient
+from raftlog.client.cluster.inbox import wait_within
 from raftlog.client.cluster.process_client import ProcessClient
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats
@@ -184,7 +185,7 @@ class PipelineProcessing(Processing):
         return self._ended.is_set()
 
     def _wait(self, timeout: float | None) -> ProcessStats:
-        if not self._ended.wait(timeout):
+        if not wait_within(self._ended.wait, timeout):
             raise not_ended(timeout)
         return self._outcome(lambda handle: handle.wait(0))
 
@@ -193,7 +194,7 @@ class PipelineProcessing(Processing):
         self._stopping.set()
         if self._stages[0].work.until_end:
             self._request_stop()
-        self._ended.wait(timeout)
+        wait_within(self._ended.wait, timeout)
         return self._outcome(lambda handle: handle.stop(0))
 
     def _outcome(self, finish: Callable[[StageHandle], object]) -> ProcessStats:

@@ -3,11 +3,11 @@ user's function on other threads.
 """
 
 import asyncio
-import concurrent.futures
 from collections.abc import Sequence
 from dataclasses import replace
 
 from raftlog.client.cluster.process_client import ProcessClient
+from raftlog.client.cluster.waiting import wait_until_done
 from raftlog.client.work.gate import GatedLoop
 from raftlog.client.work.work import ProcessStats, Work
 from raftlog.errors import RequestTimeout
@@ -81,7 +81,7 @@ class ThreadProcessing(Processing):
 
     def has_ended(self, timeout: float | None) -> bool:
         """Wait up to ``timeout`` seconds for the worker to end, and return whether it has."""
-        concurrent.futures.wait([self._run], timeout)
+        wait_until_done(self._run, timeout)
         return self._run.done()
 
     @property

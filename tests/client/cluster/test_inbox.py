@@ -8,7 +8,7 @@ import pytest
 from waiting import until
 
 from raftlog.client.cluster import inbox
-from raftlog.client.cluster.inbox import acquire_within
+from raftlog.client.cluster.inbox import wait_within
 
 
 @pytest.fixture
@@ -24,7 +24,7 @@ def test_a_waiting_main_thread_handles_a_signal_that_another_thread_has_received
     """The kernel may give a signal to any thread. A queue's worker then never stopped after its SIGTERM."""
 
     def is_waiting():
-        return sys._current_frames()[threading.main_thread().ident].f_code is acquire_within.__code__
+        return sys._current_frames()[threading.main_thread().ident].f_code is wait_within.__code__
 
     def receive_signal():
         until("the main thread waits", is_waiting)
@@ -34,7 +34,7 @@ def test_a_waiting_main_thread_handles_a_signal_that_another_thread_has_received
     previous = signal.signal(signal.SIGUSR1, lambda *_: latch.release())
     try:
         other.start()
-        assert acquire_within(latch, timeout)
+        assert wait_within(latch.acquire, timeout)
     finally:
         other.join()
         signal.signal(signal.SIGUSR1, previous)
@@ -42,4 +42,4 @@ def test_a_waiting_main_thread_handles_a_signal_that_another_thread_has_received
 
 @pytest.mark.parametrize("timeout", [-1, 0, 0.005, 0.035])
 def test_the_wait_ends_at_its_timeout(latch, timeout):
-    assert not acquire_within(latch, timeout)
+    assert not wait_within(latch.acquire, timeout)

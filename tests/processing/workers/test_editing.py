@@ -79,6 +79,16 @@ def test_after_ctrl_c_only_the_edited_function_gets_records(log, source, caplog)
     assert WARNING not in caplog.text
 
 
+@pytest.mark.quick_cases("plain")
+@pytest.mark.parametrize("source", ["in", raftlog.regroup("in", key="n")], ids=["plain", "stages"])
+def test_ctrl_c_ends_a_wait_even_if_the_kernel_restarts_system_calls(log, source, request):
+    signal.siginterrupt(signal.SIGINT, False)  # Importing polars has this effect.
+    request.addfinalizer(partial(signal.siginterrupt, signal.SIGINT, True))
+    processing = log.process(source, "out", "g", lambda record: b"old")
+    interrupt(processing, lambda: processing.stats.records_out == 10)
+    assert processing.done()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("source", ["in", raftlog.regroup("in", key="n")], ids=["plain", "stages"])
 @pytest.mark.parametrize(("stop_s", "places"), [(0.2, ["_wait"]), (PATIENCE_S, ["_wait", "_stop"])])
