@@ -27,6 +27,11 @@ pytestmark = [pytest.mark.machines, pytest.mark.usefixtures("new_hosts"), pytest
 
 LAST_VERSION = list(RELEASES)[-1]
 INSTALL_CLONE = "pip install --no-compile ."
+COUNT_NODES = """python -c "
+import ray
+ray.init('auto')
+print(sum(node['Alive'] for node in ray.nodes()), 'nodes are alive')"
+"""
 
 
 def installed_versions():
@@ -66,6 +71,8 @@ def test_ray_up_fails_and_stops_no_broker_while_a_program_is_writing():
 def test_a_worker_that_ray_up_cannot_reach_is_left_with_the_last_release():
     traffic.stop_writer()
     hosts.set_cable(12, is_plugged=False)
+    # Until Ray has noticed the loss, the cluster cannot be saved to its archive, so `ray up` is rejected.
+    wait_for_output(COUNT_NODES, "2 nodes are alive")
     done = attempt(LAPTOP, RAY_UP)
     hosts.set_cable(12, is_plugged=True)
     assert "ERROR: 192.0.2.12: the head cannot log in" in done.stdout
