@@ -55,13 +55,13 @@ def tasks(log: raftlog.Log) -> None:
             with task:
                 task.result = task.value.upper()
         assert queue.result(task_id) == b"CAT.MP4"
-    assert upper_once(log, "first") == "FIRST"
-    assert upper_once(log, "second") == "FIRST"
+    run_nightly(log, "first")
+    run_nightly(log, "second")
 
 
-def upper_once(log: raftlog.Log, text: str) -> str:
+def run_nightly(log: raftlog.Log, text: str) -> None:
     with log.run("nightly") as run:
-        return run.step("name", lambda: text.upper())
+        assert run.step("name", lambda: text.upper()) == "FIRST"
 
 
 def tables(log: raftlog.Log) -> None:
