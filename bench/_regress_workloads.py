@@ -311,7 +311,8 @@ def _running_pipeline(run: Run) -> Iterator[Any]:
 
 
 def pipeline_live(run: Run) -> None:
-    """Send 20 clicks a second to the README's pipeline, for so long that one more commit matters little."""
+    """Send 20 clicks a second to the README's pipeline, for ten seconds."""
+    # In a shorter run, a single additional commit would look like a regression.
     some = clicks(200)
     with _running_pipeline(run) as work:
         with run.measure(len(some)):
