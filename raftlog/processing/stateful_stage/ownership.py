@@ -321,6 +321,10 @@ class OwnedPartitions:
         fetched = self._consumer._core.assignment.find(source.place).buffer.fetch_offset
         return self._position(source) < max(source.end, fetched) and self._may_read(part, source)
 
+    def has_unread(self) -> bool:
+        """Return whether any input is known to have records that are not polled yet."""
+        return any(self._has_unread(part, source) for part in self._parts.values() for source in part.inputs)
+
     def _on_missed_tombstones(self, missed: MissedTombstones) -> None:
         part = self._parts[missed.place.partition]
         if part.input_of(missed.place.topic) is part.table:

@@ -446,7 +446,9 @@ class StateSource:
             sink is not None and max(len(sink.partitions), self._state_topic.partitions) <= WIDE_PARTITIONS
         )
         # With a backlog, each further watermark would only end a run of the next stage's records early.
-        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000 and not self._owned.has_backlog
+        # The backlog's last batch may be a full one too.
+        is_behind = self._owned.has_backlog and self._owned.has_unread()
+        return is_narrow and self._work.pace_s > SHORT_PACE_MS / 1000 and not is_behind
 
     def _add_step_and_may_continue(self, step: Step) -> bool:
         """Add a step's items to the transaction, and return whether another step may precede the commit."""

@@ -100,6 +100,18 @@ def test_a_regroup_forwards_a_watermark_that_closes_a_window_with_its_next_commi
         assert len(world.records()) == closed
 
 
+@pytest.mark.parametrize("count", [19, 20])
+def test_a_regroup_forwards_the_watermark_with_the_last_batch_of_a_backlog(count):
+    with StateWorld(partitions=1) as world:
+        world.start(TOTALS, names=NAMES, event_time=EventTime(0), batch_records=5)
+        world.loop.run_for(3)
+        first = world.loop.wall_ms() // 1000 * 1000 - 100_000
+        for closed in range(3):
+            world.write([(None, b'{"page": 1}', first + 1000 * closed)] * count)
+            world.loop.run_for(0.6)
+            assert len(world.records()) == closed
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("partitions", [2, 20])
 def test_early_batches_stay_prompt_with_any_number_of_partitions(partitions):
